@@ -218,7 +218,7 @@ fuzz: setup-build
 	tests/fuzz/run.sh $(TARGET) $(MINUTES)
 
 # Installs all files below PREFIX (integrations/install.sh), and links for mount(8), mkfs(8) and fsck(8), which search only /sbin.
-# In this host's /usr, the archive's installer does that, because it spares a package's files and replaces an installation in /usr/local.
+# In this host's /usr, the archive's installer does that, because it spares a package's files.
 PREFIX ?= /usr
 install: setup-build
 	cargo build --release --locked -p luna

@@ -32,7 +32,6 @@ HISTORY_OF_CI = Path("/var/cache/luna-ci/history.json")
 MAKE = "make --no-print-directory"
 BUILD = f"{MAKE} setup-test built"
 BUILD_WITH_PREVIOUS_RELEASE = f"{BUILD} packages && tests/earlier.sh"
-OLDER_RELEASES = " && ".join(f"tests/earlier.sh {name}" for name in ["oldest", "level-4", "level-7", "0.4", "0.5"])
 TESTS_OF_THE_MANUAL = "tests/nextest.sh run -E 'test(/^(docs|tidy)::/) or test(the_generated_pages_are_current)'"
 MAX_LISTED_CHECKS = 40
 
@@ -76,7 +75,7 @@ PARTS: list[Step | Suite] = [
     Step("make test", f"{MAKE} test", gate=Gate.SAME_TESTS_OTHER_BUILD),
     Step("unit and safety tests", f"{BUILD_WITH_PREVIOUS_RELEASE} && {MAKE} safety", gate=Gate.INCLUDES_THE_STEP),
     Suite("other tests", "outside-gate", BUILD_WITH_PREVIOUS_RELEASE),
-    Suite("slow tests", "for-release", f"{BUILD_WITH_PREVIOUS_RELEASE} && {OLDER_RELEASES} && {MAKE} setup-exports setup-older-libvirt"),
+    Suite("slow tests", "for-release", f"{BUILD_WITH_PREVIOUS_RELEASE} && {MAKE} setup-exports setup-older-libvirt"),
     Step("Kubernetes", f"{MAKE} test-kubernetes"),
     Step("large models", f"{MAKE} model-large"),
     Step("Debian packages", f"{MAKE} deb"),

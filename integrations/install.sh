@@ -33,7 +33,7 @@ if [ -d integrations/firewall ]; then
     install -D -m 644 integrations/firewall/luna.ufw "$root/etc/ufw/applications.d/luna"
 fi
 
-# for the files that configure luna-snapshot@ and luna-send@, whatever the prefix
+# for the files that configure luna-snapshot@, whatever the prefix
 install -d "$root/etc/luna"
 
 # libvirt looks for hooks only here, whatever the prefix

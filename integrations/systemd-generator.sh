@@ -3,7 +3,7 @@
 # services that use volumes wait for that.
 set -euo pipefail
 output=$1
-users=(libvirtd virtqemud libvirt-guests pve-guests pve-ha-lrm luna-ha luna-protect luna-send@ luna-snapshot@)
+users=(libvirtd virtqemud libvirt-guests pve-guests pve-ha-lrm luna-ha luna-protect luna-snapshot@)
 
 while read -r escaped_dir options; do
     [[ ,$options, == *,x-luna.wait,* ]] || continue

@@ -1,8 +1,8 @@
 //! Attaches and detaches disk images. The daemon does the work (`node/src/commands/attach`).
 
 use crate::absence::Absence;
-use crate::earlier_daemons::Refusal;
 use crate::escape::escaped;
+use crate::refusal::Refusal;
 use crate::snapshots::users;
 use crate::{daemon, mounts};
 use anyhow::{Context, Result, bail, ensure};
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Time limit of one request. The daemon may wait for a lock of another host.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 const MAX_HOLDER_BYTES: usize = 512;
 
 /// A file on a Luna mount.
@@ -26,17 +26,6 @@ pub struct Image {
     ino: u64,
     /// Below the root of the volume.
     path: String,
-}
-
-/// The device of an attached image.
-#[derive(Debug)]
-pub struct Device {
-    /// It is the same on every host.
-    pub path: String,
-    /// Its size.
-    pub bytes: u64,
-    /// Why it is slow, or differs from what was asked for.
-    pub warning: Option<String>,
 }
 
 /// Checks the value of `--holder`.
@@ -99,18 +88,11 @@ impl Image {
         Ok(daemon::status(&self.mount)?.fields.disks.into_iter().find(|disk| inode_of(&disk.device) == Some(self.ino)))
     }
 
-    /// Attaches the image, or grows its device. The daemon of an early release first writes zeroes, and `on_progress` then gets the bytes
-    /// that are done and the total.
-    pub fn attach(&self, options: AttachOptions, mut on_progress: impl FnMut(u64, u64)) -> Result<Device> {
+    /// Attaches the image, or grows its device.
+    pub fn attach(&self, options: AttachOptions) -> Result<Attachment> {
         let command = Command::Attach { ino: self.ino, path: self.path.clone(), options };
-        loop {
-            let reply = daemon::ask_recent(&self.mount, &command, TIMEOUT).map_err(|error| self.name_holders(error))?;
-            match reply.fields {
-                Some(Attachment::Done { device, bytes, warning }) => return Ok(Device { path: device, bytes, warning }),
-                Some(Attachment::Preparing { prepared_bytes, bytes }) => on_progress(prepared_bytes, bytes),
-                None => bail!("cannot parse the daemon's reply: {}", reply.json),
-            }
-        }
+        let reply = daemon::ask_recent::<Option<Attachment>>(&self.mount, &command, TIMEOUT).map_err(|error| self.name_holders(error))?;
+        reply.fields.with_context(|| format!("cannot parse the daemon's reply: {}", reply.json))
     }
 
     /// A lock reveals only its host, so the hosts are asked for their holders.

@@ -20,7 +20,7 @@ const UNMOUNT: &str = "unmount";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const USUAL_EXIT_TIME: Duration = Duration::from_secs(1);
 /// A process cannot exit while the daemon works on its request, and one count of a snapshot can take most of this time.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+const EXIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 fn open(device: &str, extension: &str) -> io::Result<File> {
     File::options().write(true).create(true).truncate(false).mode(0o600).open(socket_path(device).with_extension(extension))

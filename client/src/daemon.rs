@@ -7,10 +7,10 @@
 //! on this path. If it gets no answer, [`Absence::of`] its error says why.
 
 use crate::absence::{Absence, NoAnswer, advice_for_lost_socket};
-use crate::earlier_daemons::{advise_remount, reported_error};
 use crate::escape::escaped;
 use crate::mounts::{self, Mount};
-use crate::{earlier_sockets, processes};
+use crate::processes;
+use crate::refusal::{advise_remount, reported_error};
 use anyhow::{Context, Result, anyhow, bail};
 use luna_control::{AskError, Command, Reply, Status, client::send, disks::Disks, reply::Leaving};
 use luna_sys::process::ProcessHandle;
@@ -105,7 +105,7 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
         }
         Err(AskError::Failed(error)) => Err(reported_error(dir, &error)),
         // A dying successor may still hold the socket.
-        Err(AskError::Empty) if matches!(command, Command::Restart(_) | Command::RestartResuming(..) | Command::RestartAdding(..)) => {
+        Err(AskError::Empty) if matches!(command, Command::Restart { .. }) => {
             bail!("the daemon of {} has exited during the restart; see 'luna status'", escaped(dir))
         }
         Err(e @ (AskError::Empty | AskError::NotJson(_))) => {
@@ -124,7 +124,7 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
     }
 }
 
-/// [`ask_with_timeout`] for a command that the daemon of an earlier version does not know. Its error then says what to do.
+/// [`ask_with_timeout`] for a command that the daemon of the previous release may not know. Its error then says what to do.
 pub fn ask_recent<T: DeserializeOwned + Default>(dir: &Path, command: &Command, timeout: Duration) -> Result<Reply<T>> {
     ask_with_timeout(dir, command, timeout).map_err(|error| advise_remount(dir, error))
 }
@@ -142,12 +142,7 @@ fn try_connect(dir: &Path) -> Option<UnixStream> {
 }
 
 fn open_socket(mount: &Mount) -> std::io::Result<UnixStream> {
-    let by_earlier = |e: Error| match e.kind() {
-        ErrorKind::PermissionDenied => Err(e),
-        // a refused connection: left by the last mount with this device number, or by the daemon of this one
-        kind => earlier_sockets::connect(mount).map_err(|old| if kind == ErrorKind::NotFound { old } else { e }),
-    };
-    let stream = UnixStream::connect(luna_control::names::socket_path(&mount.device)).or_else(by_earlier)?;
+    let stream = UnixStream::connect(luna_control::names::socket_path(&mount.device))?;
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
     Ok(stream)
@@ -161,8 +156,7 @@ fn explain_no_connection(dir: &Path, mount: &Mount, cause: &Error) -> anyhow::Er
     }
     let socket = luna_control::names::socket_path(&mount.device);
     let failure = format!("cannot connect to the daemon of {shown} at {}: {cause}", escaped(socket));
-    // The first release has mounted with the type `fuse`.
-    if !mount.kind.starts_with("fuse") {
+    if !mount.is_luna() {
         return anyhow!(failure);
     }
     let absence = Absence::probe(mount);
@@ -206,7 +200,7 @@ pub struct Parting {
 }
 
 impl Farewell {
-    /// Asks the daemon of the mount on `dir`. Call it before the unmount. `None`: the daemon is older and does not know the question.
+    /// Asks the daemon of the mount on `dir`. Call it before the unmount. `None`: there is no daemon, or it has already left.
     pub fn ask(dir: &Path) -> Option<Self> {
         let stream = try_connect(dir)?;
         stream.set_read_timeout(Some(QUICK_REPLY_TIMEOUT)).ok()?;
@@ -216,7 +210,7 @@ impl Farewell {
             // without a reply the daemon is busy, and `result` reads it
             None => Some(Self { stream, had_stopped: false }),
             Some(Leaving::Waits { stopped, .. }) => Some(Self { stream, had_stopped: stopped }),
-            Some(Leaving::Ended { .. } | Leaving::Unknown(_)) => None,
+            Some(Leaving::Ended { .. }) => None,
         }
     }
 
@@ -236,7 +230,6 @@ impl Farewell {
         let ended = || "its daemon exited first".to_owned();
         let (trouble, lost_bytes) = match reply {
             Some(Leaving::Ended { left, why, lost_bytes }) => ((!left).then(|| why.unwrap_or_else(ended)), lost_bytes),
-            Some(Leaving::Unknown(_)) => (None, 0),
             Some(Leaving::Waits { .. }) | None => (Some(ended()), 0),
         };
         Parting { lost_bytes, trouble, had_stopped: self.had_stopped }
@@ -407,9 +400,8 @@ mod tests {
             |lost_bytes, trouble: Option<&str>, had_stopped| Parting { lost_bytes, trouble: trouble.map(str::to_owned), had_stopped };
         assert_eq!(parting("{\"left\":true,\"lost_bytes\":0}\n"), ends(0, None, false));
         assert_eq!(parting("{\"left\":false,\"why\":\"away\",\"lost_bytes\":7}\n"), ends(7, Some("away"), false));
-        // a busy daemon, and an older one
+        // a busy daemon
         assert_eq!(parting("{\"waits\":true,\"stopped\":true}\n{\"left\":true}\n"), ends(0, None, true));
-        assert_eq!(parting("{\"error\":\"unknown command\"}\n"), ends(0, None, false));
         assert_eq!(parting(""), ends(0, Some("its daemon exited first"), false));
     }
 }

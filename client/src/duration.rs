@@ -1,5 +1,7 @@
 //! Parses durations on the command line: `200us`, `1.5s`, `2min`, `1h30m`, or a bare number of seconds.
 
+use jiff::SpanRelativeTo;
+use jiff::fmt::friendly::SpanParser;
 use std::time::Duration;
 
 /// This text is not a duration.
@@ -7,14 +9,19 @@ use std::time::Duration;
 #[error("invalid time '{0}'; examples: 30s, 15min, 1h30m, 7d, 2w")]
 pub struct InvalidTime(String);
 
-/// Parses a bare number as seconds, or one or more numbers with units, which are added up.
+/// Parses a bare number as seconds, or one or more numbers with units, from the largest unit to the smallest.
 pub fn parse(text: &str) -> Result<Duration, InvalidTime> {
-    total_seconds(text.trim()).and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).ok_or_else(|| InvalidTime(text.to_owned()))
+    let time = if is_bare(text) {
+        text.trim().parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+    } else {
+        with_units(text)
+    };
+    time.ok_or_else(|| InvalidTime(text.to_owned()))
 }
 
 /// Parses a bare number as days, or a time that is a whole number of days.
 pub fn parse_days(text: &str) -> Option<u64> {
-    let with_unit = || parse(text).ok().filter(|time| time.as_nanos().is_multiple_of(Duration::from_secs(86_400).as_nanos()));
+    let with_unit = || parse(text).ok().filter(|time| time.as_nanos().is_multiple_of(Duration::from_hours(24).as_nanos()));
     if is_bare(text) { text.trim().parse().ok() } else { with_unit().map(|time| time.as_secs() / 86_400) }
 }
 
@@ -23,41 +30,23 @@ pub fn is_bare(text: &str) -> bool {
     !text.contains(char::is_alphabetic)
 }
 
-fn total_seconds(text: &str) -> Option<f64> {
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    if text.chars().all(is_numeric) {
-        return text.parse().ok();
+fn with_units(text: &str) -> Option<Duration> {
+    // This is a month for systemd, and a minute for others.
+    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        return None;
     }
-    if let Some((_, unit)) = [("hourly", "h"), ("daily", "d"), ("weekly", "w")].iter().find(|(word, _)| text.eq_ignore_ascii_case(word)) {
-        return to_seconds(1.0, unit);
-    }
-    let mut total = 0.0;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let (number, after_number) = rest.split_at(rest.find(|c| !is_numeric(c)).unwrap_or(rest.len()));
-        let (unit, after_unit) = after_number.split_at(after_number.find(is_numeric).unwrap_or(after_number.len()));
-        total += to_seconds(number.parse().ok()?, unit.trim_matches([' ', '\t', ',']))?;
-        rest = after_unit;
-    }
-    Some(total)
-}
-
-/// The unit names follow systemd.time(7), but months and years have whole days.
-fn to_seconds(value: f64, unit: &str) -> Option<f64> {
-    match unit.to_ascii_lowercase().as_str() {
-        // This is a month for systemd, and a minute for others.
-        _ if unit == "M" => None,
-        "us" | "usec" => Some(value / 1e6),
-        "ms" | "msec" => Some(value / 1e3),
-        "s" | "sec" | "secs" | "second" | "seconds" => Some(value),
-        "m" | "min" | "mins" | "minute" | "minutes" => Some(value * 60.0),
-        "h" | "hr" | "hrs" | "hour" | "hours" => Some(value * 3600.0),
-        "d" | "day" | "days" => Some(value * 86_400.0),
-        "w" | "wk" | "week" | "weeks" => Some(value * 604_800.0),
-        "mo" | "month" | "months" => Some(value * 31.0 * 86_400.0),
-        "y" | "yr" | "year" | "years" => Some(value * 365.0 * 86_400.0),
-        _ => None,
-    }
+    let text = match text.trim().to_ascii_lowercase() {
+        word if word == "hourly" => "1h".into(),
+        word if word == "daily" => "1d".into(),
+        word if word == "weekly" => "1w".into(),
+        fraction if fraction.starts_with('.') => format!("0{fraction}"),
+        other => other,
+    };
+    let span = SpanParser::new().parse_span(text).ok()?;
+    // Months and years have no fixed length for jiff.
+    let days = u64::try_from(365 * i64::from(span.get_years()) + 31 * i64::from(span.get_months())).ok()?;
+    let rest = span.years(0).months(0).to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    Duration::from_hours(24 * days).checked_add(rest.try_into().ok()?)
 }
 
 /// Formats seconds in the largest unit that leaves no fraction, so that [`parse`] reads the same time. One day is `24h`.
@@ -121,6 +110,7 @@ mod tests {
         for (text, seconds) in [("2", 2), ("90sec", 90), ("2min", 120), ("1h", 3600), ("1.5 hours", 5400), ("1h30m", 5400), ("1m 5s", 65)] {
             assert_eq!(parse(text), Ok(Duration::from_secs(seconds)), "{text}");
         }
+        assert_eq!(parse("1y 2months 1w 1d 1H"), Ok(Duration::from_hours((365 + 62 + 8) * 24 + 1)));
         assert_eq!(parse("0.5"), Ok(Duration::from_millis(500)));
     }
 
@@ -132,7 +122,25 @@ mod tests {
 
     #[test]
     fn malformed_and_ambiguous_times_are_rejected() {
-        for text in ["", ".", "ms", "-1", "-1ms", "1..2s", "1e9s", "inf", "1h30", "1 2", "1h-5m", "1M", "5é", "99999999999999999999h"] {
+        for text in [
+            "",
+            ".",
+            "ms",
+            "-1",
+            "-1ms",
+            "1..2s",
+            "1e9s",
+            "inf",
+            "1h30",
+            "1 2",
+            "1h-5m",
+            "-1y",
+            "2h ago",
+            "1:30:00",
+            "1M",
+            "5é",
+            "99999999999999999999h",
+        ] {
             assert!(parse(text).is_err(), "{text}");
         }
     }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const USUAL_NAME: &str = "qemu-system-x86_64";
 /// The RHEL family ships its only emulator here, outside of `PATH`.
 const RHEL_PATH: &str = "/usr/libexec/qemu-kvm";
-const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+const QUERY_TIMEOUT: Duration = Duration::from_mins(1);
 const QMP_COMMANDS: &str = r#"{"execute": "qmp_capabilities"}
 {"execute": "qom-list-types", "arguments": {"implements": "device"}}
 {"execute": "quit"}

@@ -55,7 +55,7 @@ impl Story {
     /// How long after the eviction a record was written, as text. Empty if the record seems older, because the clocks disagree.
     fn after(&self, host: (u16, u64), now: Option<u64>) -> String {
         let ms = now.zip(self.evicted.get(&host).copied()).and_then(|(now, then)| now.checked_sub(then));
-        ms.map_or(String::new(), |ms| format!(", {:.1} s after eviction", ms as f64 / 1000.0))
+        ms.map_or_default(|ms| format!(", {:.1} s after eviction", ms as f64 / 1000.0))
     }
 }
 

@@ -1,13 +1,13 @@
 //! Asks the daemon how fragmented an image is. `luna defrag`, `luna du` and `luna doctor` share this.
 
-use crate::snapshots::attribute::read_recent;
+use crate::snapshots::attribute::read;
 use anyhow::{Context, Result};
 use luna_format::attribute::{EXTENTS, ExtentReport};
 use std::path::Path;
 
 /// The part of a file from `offset` on that the daemon examines in half a second.
 pub fn survey_part(file: &Path, offset: u64) -> Result<ExtentReport> {
-    let value = read_recent(file, &format!("{EXTENTS}{offset}"))?;
+    let value = read(file, &format!("{EXTENTS}{offset}"))?;
     let text = String::from_utf8_lossy(&value);
     ExtentReport::parse(&text).with_context(|| format!("cannot parse the daemon's reply: {text}"))
 }

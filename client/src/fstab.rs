@@ -52,11 +52,7 @@ pub fn read() -> Result<Vec<FstabEntry>> {
 
 /// The mount points of all lines, whatever their file system.
 pub fn mount_points() -> Result<Vec<PathBuf>> {
-    let mount_point = |line: &[u8]| {
-        let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-        words.next().filter(|source| !source.starts_with(b"#"))?;
-        Some(PathBuf::from(OsString::from_vec(unescape(words.next()?))))
-    };
+    let mount_point = |line: &[u8]| Some(PathBuf::from(OsString::from_vec(unescape(fields(line).get(1)?))));
     Ok(read_text()?.split(|byte| *byte == b'\n').filter_map(mount_point).collect())
 }
 
@@ -86,12 +82,19 @@ pub fn read_text() -> Result<Vec<u8>> {
     }
 }
 
+/// The fields of a line, with their escapes. A comment line has none.
+pub fn fields(line: &[u8]) -> Vec<&[u8]> {
+    if line.trim_ascii_start().starts_with(b"#") {
+        return Vec::new();
+    }
+    line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty()).collect()
+}
+
 /// Reads the Luna lines of a table in the format of fstab(5).
 pub fn parse(text: &[u8]) -> Vec<FstabEntry> {
     let parse_line = |line: &[u8]| {
-        let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-        let mut fields = words.map(unescape);
-        let mut source = fields.next().filter(|source| !source.starts_with(b"#"))?;
+        let mut fields = fields(line).into_iter().map(unescape);
+        let mut source = fields.next()?;
         // LABEL="vms" is the same as LABEL=vms.
         source.retain(|byte| *byte != b'"');
         let dir = OsString::from_vec(fields.next()?).into();
@@ -103,12 +106,12 @@ pub fn parse(text: &[u8]) -> Vec<FstabEntry> {
 }
 
 /// Why mount(8) and systemd would ignore or misread a line that is meant to mount a Luna volume. [`parse`] is more lenient.
-pub fn syntax_error(line: &str) -> Option<String> {
-    let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-    let is_luna = |field: &&str| ["luna", "fuse.luna"].contains(&field.to_ascii_lowercase().as_str());
+pub fn syntax_error(line: &[u8]) -> Option<String> {
+    let fields = Vec::from_iter(fields(line).into_iter().map(String::from_utf8_lossy));
+    let is_luna = |field: &str| ["luna", "fuse.luna"].contains(&field.to_ascii_lowercase().as_str());
     let mut meant = fields.iter().take_while(|field| !field.starts_with('#')).skip(1);
     meant.find(|field| is_luna(field) || field.contains("x-luna."))?;
-    match fields.get(2).copied().unwrap_or_default() {
+    match fields.get(2).map_or("", |field| field) {
         "luna" | "fuse.luna" => {
             let stray = fields.iter().skip(4).take(2).find(|field| field.parse::<i32>().is_err())?;
             Some(format!("'{stray}' stands where a number belongs, so the line is ignored; write the options without spaces, then 0 0"))

@@ -10,9 +10,6 @@ use std::fs::File;
 use std::io;
 use std::sync::{Arc, Weak};
 use std::thread::{self, ThreadId};
-use std::time::{Duration, Instant};
-
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 static HELD: Mutex<Vec<(ThreadId, Weak<File>)>> = Mutex::new(Vec::new());
 
@@ -57,16 +54,6 @@ fn require(is_relevant: impl Fn(ThreadId) -> bool) -> io::Result<()> {
         HELD.lock().iter().filter(|(holder, _)| is_relevant(*holder)).filter_map(|(_, file)| file.upgrade()).collect();
     if held.iter().any(|file| is_lost(file)) {
         return Err(io::Error::other("this command has lost its lock in a daemon crash or an eviction; see 'luna status'"));
-    }
-    Ok(())
-}
-
-/// Sleeps, but fails early if a lock is lost. The caller must then drop it, because the volume is unusable for this process until then.
-pub fn sleep(duration: Duration) -> io::Result<()> {
-    let begun = Instant::now();
-    while let Some(rest) = duration.checked_sub(begun.elapsed()) {
-        thread::sleep(rest.min(CHECK_INTERVAL));
-        require_all()?;
     }
     Ok(())
 }

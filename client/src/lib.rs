@@ -3,8 +3,8 @@
 //! | subject | modules |
 //! |---|---|
 //! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`], [`emulator`] |
-//! | the daemon of a mount | [`daemon`], [`absence`], [`attach`], [`lun_check`], [`looking`], [`earlier_daemons`] |
-//! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`replacement`], [`file_flags`] |
+//! | the daemon of a mount | [`daemon`], [`absence`], [`attach`], [`lun_check`], [`looking`], [`refusal`] |
+//! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`rights`], [`temporary`], [`replacement`], [`file_flags`] |
 //! | VMs and their recurring jobs | [`vms`], [`jobs`], [`kubernetes`] |
 //! | volumes without a mount | [`luns`], [`events`] |
 //! | long operations | [`progress`], [`signals`], [`limited`], [`concurrent`], [`background_scan`] |
@@ -21,13 +21,12 @@ pub mod concurrent;
 pub mod daemon;
 pub mod disks;
 pub mod duration;
-pub mod earlier_daemons;
-pub mod earlier_sockets;
 pub mod emulator;
 pub mod escape;
 pub mod events;
 pub mod failure;
 pub mod file_flags;
+mod file_locks;
 pub mod fragmentation;
 pub mod fstab;
 pub mod held_locks;
@@ -49,7 +48,9 @@ pub mod processes;
 pub mod progress;
 pub mod qos;
 pub mod quota;
+pub mod refusal;
 pub mod replacement;
+pub mod rights;
 pub mod runtime_dir;
 pub mod settings;
 mod short_hash;

@@ -137,7 +137,7 @@ mod tests {
             command.args(["-c", text]);
             command
         };
-        assert_eq!(output(&mut script("printf 'a\\n\\nb'; exit 1"), Duration::from_secs(60)), Some(b"a\n\nb".to_vec()));
+        assert_eq!(output(&mut script("printf 'a\\n\\nb'; exit 1"), Duration::from_mins(1)), Some(b"a\n\nb".to_vec()));
         let deadline = Instant::now() + Duration::from_secs(2);
         let partial = output_until(&mut script("printf 'a\\nb'; exec sleep 600"), Stdio::null(), deadline).expect("sh starts");
         assert_eq!((partial.bytes.as_slice(), partial.is_finished), (&b"a\n"[..], false));

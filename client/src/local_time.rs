@@ -92,39 +92,32 @@ fn split_offset(text: &str) -> Option<(&str, Offset)> {
 
 /// The year must come first, because 01/02/2026 means different days in different countries.
 fn parse_day(text: &str, today: Date) -> Option<Date> {
-    match text.split(['-', '/', '.']).collect::<Vec<_>>()[..] {
-        ["today"] => Some(today),
-        ["yesterday"] => today.yesterday().ok(),
-        [year, month, day] if year.len() == 4 => Date::new(year.parse().ok()?, month.parse().ok()?, day.parse().ok()?).ok(),
-        [digits] if digits.len() == 8 => digits.parse().ok(),
-        _ => None,
+    let with_separators = ["%Y-%m-%d", "%Y/%m/%d", "%Y.%m.%d"].iter().find_map(|format| Date::strptime(format, text).ok());
+    match text {
+        "today" => Some(today),
+        "yesterday" => today.yesterday().ok(),
+        _ if text.len() == 8 && with_separators.is_none() => text.parse().ok(),
+        _ => with_separators.filter(|date| date.year() >= 1000),
     }
 }
 
 /// Parses `9:30`, `21:30:15` or `9pm`.
 pub fn parse_time_of_day(text: &str) -> Option<Time> {
-    let text = text.trim().to_ascii_lowercase();
-    let twelve_hour = text.strip_suffix("am").or(text.strip_suffix("pm"));
-    let numbers: Vec<i8> = twelve_hour
-        .unwrap_or(&text)
-        .trim_end()
-        .split(':')
-        .map(|part| part.parse().ok().filter(|_| !part.starts_with('+')))
-        .collect::<Option<_>>()?;
-    let hour = match (twelve_hour, &numbers[..]) {
-        (_, [_, _, _, _, ..]) => return None,
-        (Some(_), [hour @ 1..=12, ..]) => hour % 12 + if text.ends_with("pm") { 12 } else { 0 },
-        (None, [hour, _, ..]) => *hour,
-        _ => return None,
-    };
-    let part = |index: usize| numbers.get(index).copied().unwrap_or(0);
-    Time::new(hour, part(1), part(2), 0).ok()
+    ["%H:%M", "%H:%M:%S", "%I %p", "%I:%M %p", "%I:%M:%S %p"].iter().find_map(|format| Time::strptime(format, text.trim()).ok())
 }
 
 /// Formats milliseconds since the Unix epoch as `2026-12-20 21:40:10`, in the time zone of this host. `None` if the value is out of range.
 pub fn from_unix_ms(ms: i64) -> Option<String> {
     let time = Timestamp::from_millisecond(ms).ok()?;
     Some(time.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string())
+}
+
+/// The words ` at 2026-12-20 21:40:10`, to follow the name of an event. They are left out if its time is 0, which means unknown.
+pub fn at_known_time(ms: u64) -> String {
+    if ms == 0 {
+        return String::new();
+    }
+    from_unix_ms(ms as i64).map_or_default(|time| format!(" at {time}"))
 }
 
 /// The abbreviation of this host's time zone, such as `CET`.
@@ -135,6 +128,15 @@ pub fn zone_name() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_of_day_has_minutes_or_am_or_pm() {
+        let parsed = |text| parse_time_of_day(text).map(|time| time.to_string());
+        for (text, expected) in [("9pm", "21:00:00"), ("12 AM", "00:00:00"), ("12:05pm", "12:05:00"), (" 1:30:15 ", "01:30:15")] {
+            assert_eq!(parsed(text).as_deref(), Some(expected), "{text}");
+        }
+        assert_eq!(["9", "0930", "24:00", "1:2:3:4"].map(parsed), [None, None, None, None]);
+    }
 
     #[test]
     fn times_are_read_as_people_type_them() {
@@ -156,7 +158,22 @@ mod tests {
             assert_eq!(parsed(text), Some(format!("2026-03-{expected}:00Z")), "{text}");
             assert_eq!(bounded(text, DayBound::Start), parsed(text), "{text}");
         }
-        for text in ["", "7", "00001", "04/03/2026", "2026-02-30", "13pm", "25:00", "2 ago", "9:30 +99:00", "+01:00"] {
+        for text in [
+            "",
+            "7",
+            "00001",
+            "04/03/2026",
+            "04/03/26",
+            "202634",
+            "0am",
+            "9:+5",
+            "2026-02-30",
+            "13pm",
+            "25:00",
+            "2 ago",
+            "9:30 +99:00",
+            "+01:00",
+        ] {
             assert_eq!(parsed(text), None, "{text}");
         }
     }

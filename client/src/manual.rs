@@ -22,12 +22,12 @@ mod tests {
     #[test]
     fn an_installed_page_is_named_with_its_path() {
         assert_eq!(page("san.md"), "docs/san.md");
-        let prefix = std::env::temp_dir().join(format!("luna-manual-{}", std::process::id()));
+        let temporary = tempfile::tempdir().expect("a directory");
+        let prefix = temporary.path();
         let docs = prefix.join("share/doc/luna/docs");
         fs::create_dir_all(&docs).expect("a directory");
         fs::write(docs.join("san.md"), "").expect("a page");
         let found = [beside(&prefix.join("sbin/luna"), "san.md"), beside(&prefix.join("sbin/luna"), "none.md")];
-        fs::remove_dir_all(&prefix).expect("removed");
         assert_eq!(found, [Some(docs.join("san.md").display().to_string()), None]);
     }
 }

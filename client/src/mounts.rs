@@ -51,14 +51,9 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Whether this is a Luna mount: its type is `fuse.luna`; or it is `fuse`, as the first version mounted, and the mount has a control
-    /// socket. A standalone mount counts too.
+    /// Whether this is a Luna mount. A standalone mount counts too.
     pub fn is_luna(&self) -> bool {
-        let has_socket = || {
-            let path = crate::runtime_dir::earlier_socket(&self.dir);
-            path.exists() && !path.is_symlink()
-        };
-        self.kind == "fuse.luna" || self.is_standalone() || (self.kind == "fuse" && has_socket())
+        self.kind == "fuse.luna" || self.is_standalone()
     }
 
     /// Whether this is a standalone mount. It has the UUID and the label of a volume, but is usually a snapshot of it.
@@ -78,7 +73,7 @@ impl Mount {
 
     /// A path on this mount, relative to the root of the file system.
     pub fn path_from_root(&self, path: &Path) -> PathBuf {
-        let below = path.strip_prefix(&self.dir).unwrap_or(path);
+        let below = path.trim_prefix(&self.dir);
         self.root.components().skip(1).chain(below.components()).collect()
     }
 
@@ -269,7 +264,7 @@ pub fn absolute(dir: &Path) -> Result<PathBuf> {
 
 /// Reads a mount table in the format of `/proc/PID/mountinfo`.
 pub fn parse(table: &[u8]) -> Vec<Mount> {
-    let text = |field: &[u8]| String::from_utf8_lossy(&unescape(field)).into_owned();
+    let text = |field: &[u8]| String::from_utf8_lossy_owned(unescape(field));
     let path = |field: &[u8]| PathBuf::from(OsString::from_vec(unescape(field)));
     let decode = |line: MountLine<'_>| {
         let group = |name: &str| line.optional_fields.iter().find_map(|tag| tag.strip_prefix(name)?.parse().ok());

@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 static OBSERVER: OnceLock<Box<dyn Observer>> = OnceLock::new();
+static SHORTFALLS: AtomicU64 = AtomicU64::new(0);
 static STEPS: AtomicU64 = AtomicU64::new(0);
 
 /// How much attention a notice needs.
@@ -48,6 +49,17 @@ pub fn notice(text: impl AsRef<OsStr>) {
 /// Tells the user about a problem that does not stop the work. The text may contain any file name.
 pub fn warn(text: impl AsRef<OsStr>) {
     report(Level::Warning, &escaped(text));
+}
+
+/// Tells the user of a part of the request that was not carried out. The rest of the work continues, but the command must not succeed.
+pub fn fall_short(text: impl AsRef<OsStr>) {
+    SHORTFALLS.fetch_add(1, Relaxed);
+    warn(text);
+}
+
+/// Whether this process has called [`fall_short`].
+pub fn has_fallen_short() -> bool {
+    SHORTFALLS.load(Relaxed) > 0
 }
 
 fn report(level: Level, text: &str) {

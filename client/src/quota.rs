@@ -80,7 +80,7 @@ pub fn charge_like(file: &std::fs::File, model: &Path) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    let quota = read_with(model, |value| rustix::fs::getxattr(model, QUOTA, value))?.map(|quota| quota.id).unwrap_or_default();
+    let quota = read_with(model, |value| rustix::fs::getxattr(model, QUOTA, value))?.map_or_default(|quota| quota.id);
     match rustix::fs::fsetxattr(file, QUOTA, QuotaRequest::Join(quota).to_string().as_bytes(), XattrFlags::empty()) {
         // The volume has no quotas, or this process is root only in a container.
         Err(Errno::OPNOTSUPP | Errno::PERM) if quota == QuotaId::default() => Ok(()),

@@ -1,19 +1,18 @@
-//! The directory for sockets and logs, and the name that earlier releases gave the control socket of a mount.
+//! The directory for the files of running processes, and the name of a log in it.
 
 use std::path::{Path, PathBuf};
 
 /// Where they are.
 pub const DIR: &str = "/run/luna";
 
-/// The socket of the mount on `dir`: its path with `-` instead of `/`, or a hash if the path is too long.
-pub fn earlier_socket(dir: &Path) -> PathBuf {
+/// The log of the mount on `dir`, on a host without journald: its path with `-` instead of `/`, or a hash if the path is too long.
+pub fn log_file(dir: &Path) -> PathBuf {
     let full = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     let text = full.to_string_lossy();
     let escaped: String = text.trim_matches('/').chars().map(|c| if c == '/' { '-' } else { c }).collect();
     if escaped.len() <= 80 {
-        return Path::new(DIR).join(format!("{escaped}.sock"));
+        return Path::new(DIR).join(format!("{escaped}.log"));
     }
     let id = luna_lun::host::host_id(&text);
-    let hex: String = id.iter().map(|b| format!("{b:02x}")).collect();
-    Path::new(DIR).join(format!("{hex}.sock"))
+    Path::new(DIR).join(format!("{}.log", hex::encode(id)))
 }

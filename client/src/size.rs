@@ -40,22 +40,18 @@ pub fn parse(text: &str) -> Result<u64, SizeError> {
 
 /// `bytes` with one decimal place and a binary unit.
 pub fn human(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut value = bytes as f64 / 1024.0;
-    let mut unit = 0;
-    while value >= 1023.95 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    format!("{value:.1} {}", UNITS[unit])
+    bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_size_that_rounds_up_gets_the_next_unit() {
+        let sizes = [1023, 1024, (1 << 20) - 52, (1 << 20) - 51, (1 << 40) - 1, 1 << 50, u64::MAX];
+        assert_eq!(sizes.map(human), ["1023 B", "1.0 KiB", "1023.9 KiB", "1.0 MiB", "1.0 TiB", "1.0 PiB", "16.0 EiB"]);
+    }
 
     #[test]
     fn sizes_are_parsed_and_printed() {
@@ -80,6 +76,6 @@ mod tests {
         for text in ["", "x", "12Q", "G", "1..5G", "-1", "99999P", "1,5,0G", "1,5.0G", "10i", "10Gbit", "10 G B", "5é"] {
             assert!(parse(text).is_err(), "{text}");
         }
-        assert!(matches!(parse("1,500G"), Err(SizeError::Ambiguous(_))));
+        std::assert_matches!(parse("1,500G"), Err(SizeError::Ambiguous(_)));
     }
 }

@@ -85,7 +85,7 @@ impl Unfinished {
 impl Drop for Unfinished {
     fn drop(&mut self) {
         // [`Self::keep`] has locked the list
-        if !self.path.as_os_str().is_empty() {
+        if !self.path.is_empty() {
             forget(&self.path);
         }
     }

@@ -387,11 +387,12 @@ impl Core {
         let member = |(slot, incarnation)| {
             let beat = self.monitor.beat_of(slot, incarnation);
             let named = self.names.get(&slot).filter(|n| n.incarnation == incarnation).map(|n| n.name.clone());
+            let is_own = self.me == Some((slot, incarnation));
             Member {
                 slot,
                 incarnation,
                 name: beat.map(beat_name).or(named).unwrap_or_default(),
-                addresses: beat.map(beat_addresses).unwrap_or_default(),
+                addresses: if is_own { self.cfg.addresses.clone() } else { beat.map_or_default(beat_addresses) },
                 link_key: beat.map_or([0; 32], |b| b.link_key),
             }
         };

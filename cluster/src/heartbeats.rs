@@ -226,7 +226,7 @@ impl HeartbeatMonitor {
     }
 
     /// Hash of the contents of all heartbeats, without the fields that change in every heartbeat. Hosts that read the
-    /// same heartbeats compute the same hash. The fields from `sent_ms` on are left out, because earlier releases do not know them.
+    /// same heartbeats compute the same hash. The fields from `sent_ms` on are left out, and adding them would change the hash between two releases.
     pub(crate) fn content_hash(&self) -> u32 {
         let of = |(s, x): (&Slot, &SlotHeartbeat)| {
             // Only the coordinator has to see hosts that ask to join.
@@ -463,7 +463,7 @@ mod tests {
     fn with_quick_evict_a_host_without_power_is_noticed_before_its_lease_ends() {
         let lease = Timing::default().lease_ms;
         assert_eq!(noticed_after(true, 0, 1), 3000);
-        assert_eq!(noticed_after(true, 0, 0), lease, "an earlier version does not say how slow its heartbeats are");
+        assert_eq!(noticed_after(true, 0, 0), lease, "its heartbeat does not say how slow it is");
         assert_eq!(noticed_after(true, 1 << 3, 1), lease, "it answers another member: only the path between two hosts is cut");
         assert_eq!(noticed_after(false, 0, 1), lease, "it could still write");
         assert_eq!(noticed_after(true, 0, 1024), 4100, "heartbeats on this LUN are slow");

@@ -162,7 +162,7 @@ impl Membership {
                     let front = if d.method == 1 { d.map_version() } else { r.map.front };
                     r.map = MapState { version: d.map_version(), digest: d.host_id, front, ..r.map };
                 }
-                // Earlier releases still compute the same record, because they never mount a volume that has a map.
+                // Stored records are not affected, because no volume had a map before this rule.
                 DECIDE_EVICT if r.map.version > 0 => r.map.last_evict = index,
                 _ => {}
             }

@@ -9,7 +9,7 @@
 //! | keeps completing heartbeats | does not show them | [`Verdict::Copy`] |
 //! | has completed no further one | shows its last one | [`Verdict::NoEvidence`]: it has lost its paths |
 //! | has completed no further one | does not show its last one | [`Verdict::Unclear`]: a copy, or the target has lost its write cache |
-//! | runs an earlier release, which does not tell | | [`Verdict::Unclear`] |
+//! | does not tell its last heartbeat | | [`Verdict::Unclear`] |
 //! | does not answer | | [`Verdict::NoEvidence`] |
 //!
 //! Invariant: the original is never called a copy, because a write that has completed is visible to every later read. A copy may go
@@ -30,7 +30,7 @@ pub struct Answer {
     pub slot: Slot,
     /// Its incarnation.
     pub incarnation: Incarnation,
-    /// [`Beat::sent_ms`] of its newest heartbeat whose write has succeeded; `None` from an earlier release.
+    /// [`Beat::sent_ms`] of its newest heartbeat whose write has succeeded; `None` if it does not tell.
     pub written_ms: Option<u64>,
 }
 
@@ -95,6 +95,6 @@ mod tests {
         assert_eq!(verdicts(5, [Some(10), Some(20), Some(30)]), [Unclear, Unclear, Copy], "it has rebooted since the copy was made");
         assert_eq!(verdicts(4, [Some(100); 3]), [NoEvidence; 3], "it has lost its paths");
         assert_eq!(verdicts(4, [Some(500); 3]), [Unclear; 3], "the target may have lost its last heartbeat");
-        assert_eq!(verdicts(4, [None; 3]), [Unclear; 3], "an earlier release");
+        assert_eq!(verdicts(4, [None; 3]), [Unclear; 3], "it does not tell");
     }
 }

@@ -125,8 +125,6 @@ pub struct OutageLimits {
     pub needed_ms: Ms,
     /// If none does.
     pub unneeded_ms: Ms,
-    /// A member of an earlier release shortens these times.
-    pub has_impatient_peer: bool,
 }
 
 /// Addresses of the cluster blocks on the LUN.
@@ -280,7 +278,7 @@ pub enum Msg {
         silent: Vec<u32>,
     },
     /// From a member that cannot read the LUN: what is the heartbeat of the member in this slot? It contains the key with which that
-    /// member connects. Earlier releases ignore this message.
+    /// member connects.
     AskHeartbeat {
         /// The slot.
         slot: Slot,
@@ -515,7 +513,7 @@ pub struct Member {
     pub incarnation: Incarnation,
     /// Host name; empty until its heartbeat was read.
     pub name: String,
-    /// Listening addresses; empty until its heartbeat was read.
+    /// Listening addresses. Those of another host are empty until its heartbeat was read.
     pub addresses: Vec<String>,
     /// Public key for its connections.
     pub link_key: [u8; 32],

@@ -113,9 +113,9 @@ mod tests {
 
     #[test]
     fn errors_are_told_apart() {
-        assert!(matches!(grow("{\"error\":\"no\"}\n"), Err(AskError::Failed(why)) if why.error == "no" && why.kind.is_none()));
-        assert!(matches!(grow(r#"{"error":"no","kind":"later"}"#), Err(AskError::Failed(why)) if why.error == "no"));
-        assert!(matches!(grow(""), Err(AskError::Empty)));
-        assert!(matches!(grow("what?\n"), Err(AskError::NotJson(_))));
+        std::assert_matches!(grow("{\"error\":\"no\"}\n"), Err(AskError::Failed(why)) if why.error == "no" && why.kind.is_none());
+        std::assert_matches!(grow(r#"{"error":"no","kind":"later"}"#), Err(AskError::Failed(why)) if why.error == "no");
+        std::assert_matches!(grow(""), Err(AskError::Empty));
+        std::assert_matches!(grow("what?\n"), Err(AskError::NotJson(_)));
     }
 }

@@ -1,12 +1,8 @@
 //! The commands of the control socket. `Display` gives the line that a client sends, and `FromStr` reads it in the daemon.
 
-use crate::resume::ResumeMode;
 use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
-
-/// The longest metadata pause. Guests report I/O errors if a write takes one or two minutes.
-const MAX_METADATA_PAUSE_MS: u64 = 30_000;
 
 /// The longest time limit of `luna freeze`.
 pub const MAX_VOLUME_FREEZE_MS: u64 = 60_000;
@@ -28,8 +24,8 @@ pub const UNKNOWN: &str = "unknown command";
 /// The error for `detach` with a file that is not attached.
 pub const NOT_ATTACHED: &str = "this file is not attached on this host";
 
-const KNOWN: &str = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, \
-forget HOST, trim GROUP SEGMENT, defrag INODE OFFSET, attach INODE PATH, attach-direct INODE PATH, attach-with OPTIONS INODE PATH, \
+const KNOWN: &str = "status, contested, disks, grow, await-leave, confirm-dead SLOT, set KEY VALUE, label NAME, \
+forget HOST, trim GROUP SEGMENT, defrag INODE OFFSET, attach-with OPTIONS INODE PATH, \
 detach INODE, image-users INODE, openers INODE, freeze-volume MS, sync, retained, undelete INODE GENERATION [PATH], purge INODE GENERATION, \
 defrag-in-place INODE OFFSET, defrag-pass INODE BYTES, volume COMMAND";
 
@@ -38,14 +34,10 @@ defrag-in-place INODE OFFSET, defrag-pass INODE BYTES, volume COMMAND";
 pub enum Command {
     /// Reply: [`Status`](crate::Status).
     Status,
-    /// The locks that this host holds or waits for. Reply: [`Locks`](crate::locks::Locks).
-    Locks,
     /// The locks with the most waits. Reply: [`Contested`](crate::locks::Contested).
     Contested,
     /// The open disks of all hosts. Reply: [`Disks`](crate::disks::Disks).
     Disks,
-    /// The state of the lock manager. Reply: [`Manager`](crate::locks::Manager).
-    Manager,
     /// Grows the volume to the size of its LUN. Reply: [`Grown`](crate::reply::Grown).
     Grow,
     /// Replies: [`Leaving`](crate::reply::Leaving), one at once and one after the unmount.
@@ -57,12 +49,6 @@ pub enum Command {
         /// Also while a request of the host may run in the storage.
         accepts_data_loss: bool,
     },
-    /// Stops changes of metadata on all hosts, until the client sends a byte or disconnects. Replies: [`MetadataPaused`](crate::reply::MetadataPaused) at the
-    /// start, [`MetadataResumed`](crate::reply::MetadataResumed) at the end.
-    PauseMetadata {
-        /// Time limit.
-        ms: u64,
-    },
     /// Flushes all hosts and stops their writes, until the client sends a byte or disconnects. Replies: [`Flushed`](crate::reply::Flushed) when
     /// the volume is frozen, [`VolumeThawed`](crate::reply::VolumeThawed) at the end.
     FreezeVolume {
@@ -71,14 +57,15 @@ pub enum Command {
     },
     /// Makes everything durable that applications on any host have written. Reply: [`Flushed`](crate::reply::Flushed).
     Sync,
-    /// Says that this host was evicted, which the daemon cannot find out without the LUN and the network. Since release 0.6.0.
+    /// Says that this host was evicted, which the daemon cannot find out without the LUN and the network.
     Dismiss,
-    /// Replaces the daemon by the executable with this path. Reply: [`Restarted`](crate::reply::Restarted).
-    Restart(Vec<u8>),
-    /// Like [`Self::Restart`], and adds a mount option for `resume`. Since release 0.5.0.
-    RestartResuming(Vec<u8>, ResumeMode),
-    /// Like [`Self::Restart`], and adds these mount options. Since release 0.6.0.
-    RestartAdding(Vec<u8>, String),
+    /// Replaces the daemon. Reply: [`Restarted`](crate::reply::Restarted).
+    Restart {
+        /// The path of the new executable.
+        program: Vec<u8>,
+        /// Mount options to add, separated by commas.
+        options: Option<String>,
+    },
     /// Changes a setting of the volume. Reply: [`Settings`](crate::status::Settings).
     Set {
         /// Name of the setting.
@@ -90,13 +77,13 @@ pub enum Command {
     Label(String),
     /// Ends the note about the failed host with this name. Reply: [`Forgotten`](crate::reply::Forgotten).
     Forget(String),
-    /// Stops expecting the paths to the LUNs that this host no longer has. The reply is empty. Since release 0.7.0.
+    /// Stops expecting the paths to the LUNs that this host no longer has. The reply is empty.
     ForgetPaths,
-    /// Records the [`HaEvent`](crate::ha::HaEvent) with this number, about this VM or host. The reply is empty. Since release 0.5.0.
+    /// Records the [`HaEvent`](crate::ha::HaEvent) with this number, about this VM or host. The reply is empty.
     HaEvent(u64, String),
-    /// Names the one thread whose requests do not count as waiting for a silent host. The reply is empty. Since release 0.5.0.
+    /// Names the one thread whose requests do not count as waiting for a silent host. The reply is empty.
     Unattended(NonZeroU32),
-    /// Records in the volume that discards destroy its data. The reply is empty. Since release 0.6.0.
+    /// Records in the volume that discards destroy its data. The reply is empty.
     ForbidDiscards,
     /// Gives the space of free blocks back to the LUN, for a part of the volume. Reply: [`Trimmed`](crate::reply::Trimmed).
     Trim {
@@ -171,7 +158,7 @@ pub enum Command {
     Volume(LunCommand),
 }
 
-/// The options of `luna attach`. They are sent as a comma-separated list after `attach-with`, which daemons of earlier releases reject.
+/// The options of `luna attach`. They are sent as a comma-separated list after `attach-with`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttachOptions {
     /// Fail unless FUSE bypass is possible.
@@ -202,7 +189,7 @@ impl AttachOptions {
             LockMode::Shared => "lock=shared",
             LockMode::Read => "lock=read",
         });
-        let flags = [self.direct.then_some("direct"), self.bypass_writes.then_some("bypass-writes"), lock];
+        let flags = [Some(HEX_PATH), self.direct.then_some("direct"), self.bypass_writes.then_some("bypass-writes"), lock];
         let holder = self.holder.as_ref().map(|holder| format!("{HOLDER}{}", hex(holder.as_bytes())));
         flags.into_iter().flatten().map(str::to_owned).chain(holder).collect()
     }
@@ -266,20 +253,16 @@ impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status => f.write_str("status"),
-            Self::Locks => f.write_str("locks"),
             Self::Contested => f.write_str("contested"),
             Self::Disks => f.write_str("disks"),
-            Self::Manager => f.write_str("manager"),
             Self::Grow => f.write_str("grow"),
             Self::AwaitLeave => f.write_str("await-leave"),
             Self::ConfirmDead { slot, accepts_data_loss } => {
                 write!(f, "confirm-dead {slot}{}", if *accepts_data_loss { ACCEPT_DATA_LOSS } else { "" })
             }
-            Self::PauseMetadata { ms } => write!(f, "freeze {ms}"),
             Self::FreezeVolume { ms } => write!(f, "freeze-volume {ms}"),
-            Self::Restart(program) => f.write_str("restart ").and_then(|()| f.write_str(&hex(program))),
-            Self::RestartResuming(program, mode) => write!(f, "restart-with {} {}", mode.daemon_option().unwrap_or_default(), hex(program)),
-            Self::RestartAdding(program, options) => write!(f, "restart-adding {} {}", hex(options.as_bytes()), hex(program)),
+            Self::Restart { program, options: None } => write!(f, "restart {}", hex(program)),
+            Self::Restart { program, options: Some(options) } => write!(f, "restart-adding {} {}", hex(options.as_bytes()), hex(program)),
             Self::Sync => f.write_str("sync"),
             Self::Dismiss => f.write_str("dismiss"),
             Self::Set { key, value } => write!(f, "set {key} {value}"),
@@ -294,15 +277,7 @@ impl fmt::Display for Command {
             Self::DefragInPlace { ino, offset } => write!(f, "defrag-in-place {ino} {offset}"),
             Self::DefragPass { ino, changed_bytes } => write!(f, "defrag-pass {ino} {changed_bytes}"),
             // A line break would end the request, and the daemon removes white space at its end.
-            Self::Attach { ino, path, options } if path.contains('\n') || path.ends_with(char::is_whitespace) => {
-                write!(f, "attach-with {} {ino} ", [vec![HEX_PATH.to_owned()], options.words()].concat().join(","))?;
-                f.write_str(&hex(path.as_bytes()))
-            }
-            Self::Attach { ino, path, options } => match options.words().join(",").as_str() {
-                "" => write!(f, "attach {ino} {path}"),
-                "direct" => write!(f, "attach-direct {ino} {path}"),
-                words => write!(f, "attach-with {words} {ino} {path}"),
-            },
+            Self::Attach { ino, path, options } => write!(f, "attach-with {} {ino} {}", options.words().join(","), hex(path.as_bytes())),
             Self::Detach(ino) => write!(f, "detach {ino}"),
             Self::DetachAll => f.write_str("detach all"),
             Self::ImageUsers { ino, detach_here } => write!(f, "image-users {ino}{}", if *detach_here { DETACH_HERE } else { "" }),
@@ -345,9 +320,9 @@ pub enum ParseError {
     /// The arguments of `undelete` or `purge` are invalid.
     #[error("invalid request '{0}'")]
     Retained(String),
-    /// The time limit is not a number up to the given maximum.
-    #[error("a freeze lasts 1 to {1} ms, not '{0}'")]
-    FreezeLimit(String, u64),
+    /// The time limit is not a number up to [`MAX_VOLUME_FREEZE_MS`].
+    #[error("a freeze lasts 1 to {MAX_VOLUME_FREEZE_MS} ms, not '{0}'")]
+    FreezeLimit(String),
     /// The arguments of `attach` are invalid.
     #[error("attach needs an inode number and a path")]
     Attach,
@@ -362,29 +337,20 @@ impl FromStr for Command {
     fn from_str(line: &str) -> Result<Self, ParseError> {
         Ok(match line.split_once(' ').map_or((line, None), |(name, words)| (name, Some(words))) {
             ("status", None) => Self::Status,
-            ("locks", None) => Self::Locks,
             ("contested", None) => Self::Contested,
             ("disks", None) => Self::Disks,
-            ("manager", None) => Self::Manager,
             ("grow", None) => Self::Grow,
             ("await-leave", None) => Self::AwaitLeave,
             ("confirm-dead", Some(words)) => {
                 let (slot, accepts_data_loss) = words.strip_suffix(ACCEPT_DATA_LOSS).map_or((words, false), |slot| (slot, true));
                 Self::ConfirmDead { slot: slot.into(), accepts_data_loss }
             }
-            ("freeze", Some(ms)) => Self::PauseMetadata { ms: parse_freeze_limit(ms, MAX_METADATA_PAUSE_MS)? },
-            ("freeze-volume", Some(ms)) => Self::FreezeVolume { ms: parse_freeze_limit(ms, MAX_VOLUME_FREEZE_MS)? },
+            ("freeze-volume", Some(ms)) => Self::FreezeVolume { ms: parse_freeze_limit(ms)? },
             ("sync", None) => Self::Sync,
             ("dismiss", None) => Self::Dismiss,
-            ("restart", Some(hex)) => Self::Restart(parse_hex(hex).ok_or_else(|| ParseError::UnknownCommand(line.into()))?),
-            ("restart-with", Some(words)) => words
-                .split_once(' ')
-                .and_then(|(option, hex)| Some(Self::RestartResuming(parse_hex(hex)?, ResumeMode::of_option(option)?)))
-                .ok_or_else(|| ParseError::UnknownCommand(line.into()))?,
-            ("restart-adding", Some(words)) => words
-                .split_once(' ')
-                .and_then(|(options, hex)| Some(Self::RestartAdding(parse_hex(hex)?, String::from_utf8(parse_hex(options)?).ok()?)))
-                .ok_or_else(|| ParseError::UnknownCommand(line.into()))?,
+            (name @ ("restart" | "restart-with" | "restart-adding"), Some(words)) => {
+                parse_restart(name, words).ok_or_else(|| ParseError::UnknownCommand(line.into()))?
+            }
             ("set", Some(words)) => words
                 .split_once(' ')
                 .and_then(|(key, value)| Some(Self::Set { key: key.into(), value: value.trim().parse().ok()? }))
@@ -406,6 +372,7 @@ impl FromStr for Command {
             ("defrag", Some(part)) => inode_and(part, "OFFSET").map(|(ino, offset)| Self::Defrag { ino, offset })?,
             ("defrag-in-place", Some(part)) => inode_and(part, "OFFSET").map(|(ino, offset)| Self::DefragInPlace { ino, offset })?,
             ("defrag-pass", Some(part)) => inode_and(part, "BYTES").map(|(ino, changed_bytes)| Self::DefragPass { ino, changed_bytes })?,
+            // Only the commands and services of 0.7.0 send these two, and paths without hexadecimal digits.
             ("attach", Some(image)) => parse_attach(image, AttachOptions::default(), false)?,
             ("attach-direct", Some(image)) => parse_attach(image, AttachOptions { direct: true, ..AttachOptions::default() }, false)?,
             ("attach-with", Some(words)) => {
@@ -415,7 +382,7 @@ impl FromStr for Command {
             ("detach", Some("all")) => Self::DetachAll,
             ("detach", Some(ino)) => Self::Detach(ino.parse().map_err(|_| ParseError::Detach)?),
             ("image-users", Some(words)) => {
-                let ino = words.strip_suffix(DETACH_HERE).unwrap_or(words);
+                let ino = words.trim_suffix(DETACH_HERE);
                 let ino = ino.parse().map_err(|_| ParseError::Inode(ino.into()))?;
                 Self::ImageUsers { ino, detach_here: words.ends_with(DETACH_HERE) }
             }
@@ -428,9 +395,20 @@ impl FromStr for Command {
     }
 }
 
-fn parse_freeze_limit(ms: &str, max_ms: u64) -> Result<u64, ParseError> {
-    let limit = ms.trim().parse().ok().filter(|ms| (1..=max_ms).contains(ms));
-    limit.ok_or_else(|| ParseError::FreezeLimit(ms.into(), max_ms))
+fn parse_freeze_limit(ms: &str) -> Result<u64, ParseError> {
+    let limit = ms.trim().parse().ok().filter(|ms| (1..=MAX_VOLUME_FREEZE_MS).contains(ms));
+    limit.ok_or_else(|| ParseError::FreezeLimit(ms.into()))
+}
+
+/// Only the commands of 0.7.0 send `restart-with`.
+fn parse_restart(name: &str, words: &str) -> Option<Command> {
+    let (options, program) = match (name, words.split_once(' ')) {
+        ("restart", None) => (None, words),
+        ("restart-with", Some((option, program))) => (Some(option.to_owned()), program),
+        ("restart-adding", Some((options, program))) => (Some(String::from_utf8(parse_hex(options)?).ok()?), program),
+        _ => return None,
+    };
+    Some(Command::Restart { program: parse_hex(program)?, options })
 }
 
 /// Parses what follows `undelete` or `purge`.
@@ -447,11 +425,11 @@ fn parse_retained(name: &str, words: &str) -> Option<Command> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(bytes)
 }
 
 fn parse_hex(hex: &str) -> Option<Vec<u8>> {
-    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok()).collect()
+    hex::decode(hex).ok()
 }
 
 /// Parses `INODE PATH`.
@@ -513,26 +491,22 @@ mod tests {
         let add = |stripe, force| Command::Volume(LunCommand::Add { luns: vec!["/dev/a b".into(), "nbd://c".into()], stripe, force });
         let replace = |force| Command::Volume(LunCommand::Replace { old: "id=0a".into(), new: "/dev/b".into(), force });
         let remove = |dry_run| Command::Volume(LunCommand::Remove { lun: "1".into(), dry_run });
-        let attach = |options| Command::Attach { ino: 7, path: "vms/a b.raw".into(), options };
+        let attach = |options| Command::Attach { ino: 7, path: "a".into(), options };
         let plain = AttachOptions::default;
         let all = AttachOptions { direct: true, bypass_writes: true, lock: Some(LockMode::Exclusive), holder: None };
         for (command, line) in [
             (Command::Status, "status"),
-            (Command::Locks, "locks"),
             (Command::Contested, "contested"),
             (Command::Disks, "disks"),
-            (Command::Manager, "manager"),
             (Command::Grow, "grow"),
             (Command::AwaitLeave, "await-leave"),
             (Command::ConfirmDead { slot: "3".into(), accepts_data_loss: false }, "confirm-dead 3"),
             (Command::ConfirmDead { slot: "3".into(), accepts_data_loss: true }, "confirm-dead 3 accept-data-loss"),
-            (Command::PauseMetadata { ms: 30_000 }, "freeze 30000"),
             (Command::FreezeVolume { ms: 60_000 }, "freeze-volume 60000"),
             (Command::Sync, "sync"),
             (Command::Dismiss, "dismiss"),
-            (Command::Restart(b"/l".to_vec()), "restart 2f6c"),
-            (Command::RestartResuming(b"/l".to_vec(), ResumeMode::Auto), "restart-with x-luna.resume=auto 2f6c"),
-            (Command::RestartAdding(b"/l".to_vec(), "a,b".into()), "restart-adding 612c62 2f6c"),
+            (Command::Restart { program: b"/l".to_vec(), options: None }, "restart 2f6c"),
+            (Command::Restart { program: b"/l".to_vec(), options: Some("a,b".into()) }, "restart-adding 612c62 2f6c"),
             (Command::Set { key: "lease".into(), value: 12_000 }, "set lease 12000"),
             (Command::Label("my vms".into()), "label my vms"),
             (Command::Label(String::new()), "label "),
@@ -543,12 +517,8 @@ mod tests {
             (Command::Defrag { ino: 7, offset: 1 << 20 }, "defrag 7 1048576"),
             (Command::DefragInPlace { ino: 7, offset: 0 }, "defrag-in-place 7 0"),
             (Command::DefragPass { ino: 7, changed_bytes: 4096 }, "defrag-pass 7 4096"),
-            (attach(plain()), "attach 7 vms/a b.raw"),
-            (attach(AttachOptions { direct: true, ..plain() }), "attach-direct 7 vms/a b.raw"),
-            (attach(AttachOptions { bypass_writes: true, ..plain() }), "attach-with bypass-writes 7 vms/a b.raw"),
-            (attach(AttachOptions { lock: Some(LockMode::Shared), ..plain() }), "attach-with lock=shared 7 vms/a b.raw"),
-            (attach(AttachOptions { holder: Some("a, b".into()), ..plain() }), "attach-with holder=612c2062 7 vms/a b.raw"),
-            (attach(all.clone()), "attach-with direct,bypass-writes,lock=exclusive 7 vms/a b.raw"),
+            (attach(AttachOptions { lock: Some(LockMode::Shared), ..plain() }), "attach-with hex-path,lock=shared 7 61"),
+            (attach(AttachOptions { holder: Some("a, b".into()), ..plain() }), "attach-with hex-path,holder=612c2062 7 61"),
             (Command::Attach { ino: 7, path: "a\nb".into(), options: plain() }, "attach-with hex-path 7 610a62"),
             (
                 Command::Attach { ino: 7, path: "a ".into(), options: all },
@@ -581,13 +551,28 @@ mod tests {
     }
 
     #[test]
+    fn the_lines_of_the_previous_release_are_understood() {
+        let attach = |direct, lock| {
+            let options = AttachOptions { direct, lock, ..AttachOptions::default() };
+            Command::Attach { ino: 7, path: "vms/a b.raw".into(), options }
+        };
+        for (line, command) in [
+            ("restart-with resume 2f6c", Command::Restart { program: b"/l".to_vec(), options: Some("resume".into()) }),
+            ("attach 7 vms/a b.raw", attach(false, None)),
+            ("attach-direct 7 vms/a b.raw", attach(true, None)),
+            ("attach-with direct,lock=shared 7 vms/a b.raw", attach(true, Some(LockMode::Shared))),
+        ] {
+            assert_eq!(line.parse(), Ok(command));
+        }
+    }
+
+    #[test]
     fn a_wrong_line_gets_an_error_that_says_why() {
         for (line, error) in [
             ("", "unknown command ''; the commands are status, "),
             ("status now", "unknown command 'status now'"),
-            ("freeze", "unknown command 'freeze'"),
-            ("freeze 0", "a freeze lasts 1 to 30000 ms, not '0'"),
-            ("freeze 30001", "a freeze lasts 1 to 30000 ms, not '30001'"),
+            ("freeze-volume 0", "a freeze lasts 1 to 60000 ms, not '0'"),
+            ("freeze-volume 60001", "a freeze lasts 1 to 60000 ms, not '60001'"),
             ("set lease x", "invalid setting 'lease x'"),
             ("trim 4", "'4' is not GROUP SEGMENT"),
             ("defrag 7 -1", "'7 -1' is not INODE OFFSET"),

@@ -24,11 +24,11 @@ pub struct OpenDisk {
     pub writers: u32,
     /// Time of the first write, in milliseconds since 1970; 0 if there was none.
     pub writing_since_ms: u64,
-    /// In bytes. `None`: the daemon is older.
+    /// In bytes.
     pub size: Option<u64>,
-    /// Bytes that it uses. `None`: the daemon is older.
+    /// Bytes that it uses.
     pub allocated: Option<u64>,
-    /// Whether this host has attached it. `None`: the host runs an earlier release.
+    /// Whether this host has attached it. `None` until the host has reported its devices.
     pub attached: Option<bool>,
     /// Its reads.
     pub read: Traffic,
@@ -54,25 +54,13 @@ pub struct Traffic {
 
 /// The reply to `attach`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-#[serde(untagged)]
-pub enum Attachment {
-    /// The file is attached.
-    Done {
-        /// Path of the block device.
-        device: String,
-        /// Its size.
-        #[serde(default)]
-        bytes: u64,
-        /// Why it is slow.
-        warning: Option<String>,
-    },
-    /// From a daemon of an earlier release: blocks must be prepared first, and a part of this work is done. The client repeats the command.
-    Preparing {
-        /// How far it is.
-        prepared_bytes: u64,
-        /// Size of the file.
-        bytes: u64,
-    },
+pub struct Attachment {
+    /// Path of the block device.
+    pub device: String,
+    /// Its size.
+    pub bytes: u64,
+    /// Why it is slow.
+    pub warning: Option<String>,
 }
 
 /// The reply to `detach`.

@@ -28,6 +28,7 @@ pub mod locks;
 pub mod names;
 pub mod paste;
 pub mod qmp;
+pub mod release;
 pub mod reply;
 pub mod resume;
 pub mod retained;

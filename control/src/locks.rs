@@ -1,14 +1,6 @@
-//! The replies to `locks`, `contested` and `manager`.
+//! The reply to `contested`.
 
 use serde::{Deserialize, Serialize};
-
-/// The reply to `locks`.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Locks {
-    /// Those that this host holds or waits for.
-    pub locks: Vec<Lock>,
-}
 
 /// A lock, as one host knows it.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -47,12 +39,4 @@ pub struct ContestedLock {
     pub lock: Lock,
     /// The path of its file, if that is open on some host.
     pub file: Option<String>,
-}
-
-/// The reply to `manager`.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Manager {
-    /// The state of the lock manager, for developers.
-    pub manager: String,
 }

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-/// The directory of the control sockets. Sockets and logs of earlier versions are in the directory above it.
+/// The directory of the control sockets.
 pub const SOCKETS: &str = "/run/luna/mounts";
 
-/// The type of a standalone mount in the mount table. Programs that look for `fuse.luna`, such as earlier releases and the Proxmox VE
+/// The type of a standalone mount in the mount table. Programs that look for `fuse.luna`, such as the Proxmox VE
 /// plugin, thus do not take it for the volume. umount(8) drops the last part of a type for which it finds no helper.
 pub const STANDALONE_FS_TYPE: &str = "fuse.luna.standalone";
 

@@ -130,7 +130,7 @@ mod tests {
     fn a_reply_is_found_among_events_and_late_replies() {
         let (mut peer, stream) = UnixStream::pair().expect("sockets");
         let mut client = Client::new(stream, Duration::from_millis(500)).expect("a client");
-        assert!(matches!(client.execute("slow", &json!({})), Err(QmpError::Silent(_))));
+        std::assert_matches!(client.execute("slow", &json!({})), Err(QmpError::Silent(_)));
         for message in [
             json!({ "id": 1, "return": "late" }),
             json!({ "event": "STOP" }),

@@ -24,7 +24,7 @@ pub fn failure(error: impl Display) -> String {
 pub struct Failure {
     /// What has failed, and what to do.
     pub error: String,
-    /// Only some failures have a kind, and none from a daemon of an earlier release.
+    /// Only some failures have a kind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<FailureKind>,
 }
@@ -85,24 +85,6 @@ pub struct Confirmed {
     pub slot: u16,
     /// Its incarnation.
     pub incarnation: u64,
-}
-
-/// The first reply to `freeze`.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct MetadataPaused {
-    /// No host changes metadata from now on.
-    pub frozen: bool,
-}
-
-/// The second reply to `freeze`.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub struct MetadataResumed {
-    /// How long the pause has lasted.
-    #[serde(default)]
-    pub frozen_ms: u64,
-    /// The time limit has ended it, not the client.
-    pub expired: bool,
 }
 
 /// The reply to `sync`, and the first reply to `freeze-volume`.
@@ -190,8 +172,6 @@ pub enum Leaving {
         #[serde(default)]
         lost_bytes: u64,
     },
-    /// An older daemon does not know the command.
-    Unknown(Failure),
 }
 
 #[cfg(test)]

@@ -46,11 +46,11 @@ impl ResumeMode {
         Duration::from_secs(if self == Self::Auto { 30 } else { 600 })
     }
 
-    /// The option on the command line of a daemon. Earlier releases must accept it after a downgrade, and they ignore those with `x-`.
+    /// The option on the command line of a daemon.
     pub fn daemon_option(self) -> Option<&'static str> {
         match self {
             Self::Off => None,
-            Self::Auto => Some("x-luna.resume=auto"),
+            Self::Auto => Some("resume=auto"),
             Self::On => Some("resume"),
         }
     }
@@ -66,7 +66,7 @@ pub struct Resume {
     pub is_automatic: bool,
     /// The number of inodes that the kernel knows, and for which the mirror has no room. A bind mount of one would become stale.
     pub unmirrored_inodes: u64,
-    /// The host resumes only within this time of its last heartbeat. 0 before release 0.6.0.
+    /// The host resumes only within this time of its last heartbeat.
     pub within_seconds: u64,
     /// After a crash, another one within this time would end the mount.
     pub crash_is_fatal_for_seconds: u64,

@@ -119,8 +119,6 @@ states! {
         Active = "active",
         /// The host was evicted.
         Failed = "failed",
-        /// Another host uses the image. Only earlier releases report this.
-        Waiting = "waiting",
     }
 }
 
@@ -159,7 +157,7 @@ mod tests {
         );
         assert_names(&[Link::Own, Link::Tcp, Link::Lun], &["self", "tcp", "lun"]);
         assert_names(&[FenceState::Done, FenceState::MayStillRun, FenceState::NoMethod], &["done", "may_still_run", "no_method"]);
-        assert_names(&[DiskState::Active, DiskState::Failed, DiskState::Waiting], &["active", "failed", "waiting"]);
+        assert_names(&[DiskState::Active, DiskState::Failed], &["active", "failed"]);
         assert_names(&[LunState::New, LunState::InUse, LunState::BeingEmptied], &["new", "in use", "being emptied"]);
     }
 

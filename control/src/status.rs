@@ -23,9 +23,9 @@ pub struct Status {
     pub slot: Option<u16>,
     /// Whether the host can use the volume.
     pub state: HostState,
-    /// Of the program that serves the mount. Empty if it is older.
+    /// Of the program that serves the mount.
     pub version: String,
-    /// The commit that its binary was built from. Empty before release 0.2.0.
+    /// The commit that its binary was built from.
     pub commit: String,
     /// Why the host has withdrawn; else empty.
     pub reason: String,
@@ -50,7 +50,7 @@ pub struct Status {
     /// `None` without the mount option `resume`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resume: Option<crate::resume::Resume>,
-    /// Whether the mount has the option `on_evict`. `None` before release 0.5.0.
+    /// Whether the mount has the option `on_evict`. `None` for a standalone mount.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_evict: Option<bool>,
     /// `None` until the file system has started, like `journal`, `locks`, `counters` and `times`.
@@ -82,7 +82,7 @@ pub struct Status {
     pub storage_full: bool,
     /// Data that programs of this host have written, and that is not on the LUN yet.
     pub unwritten_bytes: u64,
-    /// Whether the space of deleted files goes back to the LUN. `None`: the daemon is older.
+    /// Whether the space of deleted files goes back to the LUN.
     pub discard: Option<bool>,
     /// `luna certify` has found that discards destroy data on a LUN of this volume.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -189,7 +189,7 @@ pub struct Volume {
     pub label: String,
     /// Its LUNs, for people.
     pub lun: String,
-    /// Their addresses. Empty if the daemon is older.
+    /// Their addresses.
     pub luns: Vec<String>,
     /// How many hosts can mount it.
     pub slots: u32,
@@ -201,11 +201,6 @@ impl Volume {
     /// The address of one of the LUNs. It leads to the others.
     pub fn first_lun(&self) -> &str {
         self.luns.first().unwrap_or(&self.lun)
-    }
-
-    /// The addresses of all LUNs, also from an older daemon.
-    pub fn addresses(&self) -> Vec<String> {
-        if self.luns.is_empty() && !self.lun.is_empty() { vec![self.lun.clone()] } else { self.luns.clone() }
     }
 }
 
@@ -231,22 +226,22 @@ pub struct Member {
     pub beat_age_ms: Option<u64>,
     /// How messages reach it.
     pub link: Link,
-    /// For how long there was no connection. `None`: the daemon is older and does not say it.
+    /// For how long there was no connection.
     pub link_down_ms: Option<u64>,
     /// The highest feature level that its program can use.
     pub level: Option<u32>,
-    /// Of its program. `None`: it is older and has not sent it, or there was no connection.
+    /// Of its program. `None` if there was no connection.
     pub version: Option<String>,
-    /// The commit that its binary was built from. `None` before release 0.2.0, or if there was no connection.
+    /// The commit that its binary was built from. `None` if there was no connection.
     pub commit: Option<String>,
-    /// Its mount point. `None` before release 0.7.0, or if there was no connection.
+    /// Its mount point. `None` if there was no connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dir: Option<String>,
     /// Data that its programs have written waits for space on a full LUN. `None`: unknown.
     pub data_waits: Option<bool>,
     /// The network loses messages to this host, so they go through the LUN although a connection is possible.
     pub link_loses: bool,
-    /// Of an evicted host. Empty if the host that replied has not tried to fence it, or is older.
+    /// Of an evicted host. Empty if the host that replied has not tried to fence it.
     pub fence: FenceState,
     /// Why it is not fenced.
     pub fence_error: String,
@@ -259,7 +254,7 @@ pub struct Member {
     /// `luna restart` is replacing its daemon.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub restarting: bool,
-    /// Its paths to the LUNs. Empty without a SAN, without a connection to the host, and for an earlier release.
+    /// Its paths to the LUNs. Empty without a SAN, and without a connection to the host.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<LunPath>,
 }
@@ -318,7 +313,7 @@ pub struct Lease {
     pub beat_ms: u64,
 }
 
-/// Times in milliseconds, from the settings or their defaults. 0: the daemon is older.
+/// Times in milliseconds, from the settings or their defaults.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Timing {
@@ -370,7 +365,7 @@ pub struct Space {
     pub free_bytes: u64,
     /// What deleted images occupy until their space is needed.
     pub retained_bytes: u64,
-    /// The part of `free_bytes` that metadata can use. An earlier release does not report it.
+    /// The part of `free_bytes` that metadata can use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metadata_free_bytes: Option<u64>,
 }
@@ -439,6 +434,8 @@ pub struct Conflict {
     pub inode: u64,
     /// These hosts.
     pub slots: Vec<u16>,
+    /// The one of them that began to write last, by the clocks of the hosts.
+    pub last_writer: Option<u16>,
 }
 
 /// An image that has lost its last name while a VM uses it.
@@ -474,11 +471,11 @@ pub struct LostHost {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct SilentLun {
-    /// `None`: the daemon is older, and does not know the address.
+    /// Its address on this host.
     pub lun: Option<String>,
     /// For how long.
     pub ms: u64,
-    /// Programs get errors after this time. `None`: they wait without a limit, or the daemon is older.
+    /// Programs get errors after this time. `None`: they wait without a limit.
     pub errors_in_ms: Option<u64>,
     /// It responds, but refuses all writes.
     pub write_protected: bool,

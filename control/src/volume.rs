@@ -60,8 +60,8 @@ pub struct Progress {
 pub struct Lun {
     /// Its number in the volume.
     pub number: usize,
-    /// Its identity. `None`: the daemon is older.
-    pub id: Option<String>,
+    /// Its identity.
+    pub id: String,
     /// Its address on this host.
     pub lun: Option<String>,
     /// Its size.
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn keys_of_the_map_and_of_a_move_are_there_only_with_them() {
         let mut luns = Luns { luns: vec![Lun::default()], ..Luns::default() };
-        let lun = json!({ "number": 0, "id": null, "lun": null, "bytes": 0, "state": "", "data_bytes": 0 });
+        let lun = json!({ "number": 0, "id": "", "lun": null, "bytes": 0, "state": "", "data_bytes": 0 });
         assert_eq!(json!(luns), json!({ "version": 0, "luns": [lun] }));
         assert!(Luns::deserialize(json!(luns)).expect("reads").moving().is_none());
         (luns.luns, luns.moving, luns.map) = (Vec::new(), Some(true), Some(MapState::default()));

@@ -14,18 +14,39 @@ pub const MAX_ENTRIES: usize = 200;
 
 const VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
-const ACL_USER_OBJ: u16 = 0x01;
-const ACL_USER: u16 = 0x02;
-const ACL_GROUP_OBJ: u16 = 0x04;
-const ACL_GROUP: u16 = 0x08;
-const ACL_MASK: u16 = 0x10;
-const ACL_OTHER: u16 = 0x20;
+/// The tag of the owner's entry.
+pub const ACL_USER_OBJ: u16 = 0x01;
+/// The tag of a named user.
+pub const ACL_USER: u16 = 0x02;
+/// The tag of the owning group.
+pub const ACL_GROUP_OBJ: u16 = 0x04;
+/// The tag of a named group.
+pub const ACL_GROUP: u16 = 0x08;
+/// The tag of the limit for named users and all groups.
+pub const ACL_MASK: u16 = 0x10;
+/// The tag of everybody else.
+pub const ACL_OTHER: u16 = 0x20;
 
+/// One entry of an ACL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Entry {
-    tag: u16,
-    permissions: u16,
-    id: u32,
+pub struct Entry {
+    /// Whom it concerns, such as [`ACL_USER`].
+    pub tag: u16,
+    /// Read, write and execute, as in a mode.
+    pub permissions: u16,
+    /// The named user or group.
+    pub id: u32,
+}
+
+/// The value of an attribute with these entries.
+pub fn encode(entries: &[Entry]) -> Vec<u8> {
+    let mut value = VERSION.to_le_bytes().to_vec();
+    for entry in entries {
+        value.extend(entry.tag.to_le_bytes());
+        value.extend(entry.permissions.to_le_bytes());
+        value.extend(entry.id.to_le_bytes());
+    }
+    value
 }
 
 /// A valid ACL.
@@ -65,13 +86,12 @@ impl Acl {
 
     /// The value of the attribute.
     pub fn encode(&self) -> Vec<u8> {
-        let mut value = VERSION.to_le_bytes().to_vec();
-        for entry in &self.0 {
-            value.extend(entry.tag.to_le_bytes());
-            value.extend(entry.permissions.to_le_bytes());
-            value.extend(entry.id.to_le_bytes());
-        }
-        value
+        encode(&self.0)
+    }
+
+    /// The entries, in the order of their tags.
+    pub fn entries(&self) -> &[Entry] {
+        &self.0
     }
 
     /// Whether the ACL has more than [`MAX_ENTRIES`] entries.

@@ -63,15 +63,22 @@ pub const SHARED: &str = "user.luna.shared";
 /// The [`Limit`] of an image. Only root can read or change attributes with such a name.
 pub const LIMIT: &str = "trusted.luna.limit";
 
-/// Marks a file that lacks data whose write had succeeded. Whoever has dealt with the file removes it, and so does a truncation to 0 bytes.
+/// Marks a file that lacks data whose write had succeeded, or that a repair has left with data of another file. Nobody can read it.
+/// Whoever has dealt with the file removes it, and so does a truncation to 0 bytes.
 pub const LOST_WRITES: &str = "user.luna.lost_writes";
 
 /// With an inode number as suffix, on the root directory: that file may have the mark [`LOST_WRITES`].
 pub const LOST_WRITES_INDEX: &str = "trusted.luna.lost_writes.";
 
+/// On the root directory: files that the index does not list may have the mark [`LOST_WRITES`] too. The value is a little-endian counter of
+/// 64 bits.
+pub const LOST_WRITES_OVERFLOW: &str = "trusted.luna.lost_writes.more";
+
 /// Root can read this on the root directory. For the first few files with [`LOST_WRITES`], it has the inode number, a colon, the path if that
 /// is known, and a NUL byte.
 pub const FILES_WITH_LOST_WRITES: &str = "user.luna.files_with_lost_writes";
+/// In [`FILES_WITH_LOST_WRITES`], this inode number stands for [`LOST_WRITES_OVERFLOW`].
+pub const UNLISTED_FILES: u64 = 0;
 
 /// What is written to [`MAKE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -247,7 +254,7 @@ pub struct Fragmentation {
     pub fragmented_bytes: u64,
     /// The part of it that a snapshot or a template shares. Copying it takes that much more space, and it counts as changed afterwards.
     pub shared_bytes: u64,
-    /// The extents of data in the tree, which take memory in the cache. Release 0.3.0 does not count them.
+    /// The extents of data in the tree, which take memory in the cache.
     pub stored_extents: u64,
 }
 

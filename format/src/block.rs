@@ -435,10 +435,10 @@ mod tests {
     #[test]
     fn wrong_volume_address_kind_or_owner_is_rejected() {
         let (b, e) = sealed();
-        assert!(matches!(open(&b, &Expect { volume: [1; 16], ..e }), Err(CheckError::Volume { .. })));
-        assert!(matches!(open(&b, &Expect { block: 78, ..e }), Err(CheckError::Address { found: 77, .. })));
-        assert!(matches!(open(&b, &Expect { kind: Kind::Beat, ..e }), Err(CheckError::Kind { .. })));
-        assert!(matches!(open(&b, &Expect { owner: Some(1), ..e }), Err(CheckError::Owner { found: 77, .. })));
-        assert!(matches!(open(&Block::zeroed(), &e), Err(CheckError::Magic { found: 0, .. })));
+        std::assert_matches!(open(&b, &Expect { volume: [1; 16], ..e }), Err(CheckError::Volume { .. }));
+        std::assert_matches!(open(&b, &Expect { block: 78, ..e }), Err(CheckError::Address { found: 77, .. }));
+        std::assert_matches!(open(&b, &Expect { kind: Kind::Beat, ..e }), Err(CheckError::Kind { .. }));
+        std::assert_matches!(open(&b, &Expect { owner: Some(1), ..e }), Err(CheckError::Owner { found: 77, .. }));
+        std::assert_matches!(open(&Block::zeroed(), &e), Err(CheckError::Magic { found: 0, .. }));
     }
 }

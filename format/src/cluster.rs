@@ -56,7 +56,7 @@ pub const EVICT_WHEN_CUT_OFF: u64 = 1;
 pub const RESTARTING: u64 = 2;
 /// Bit of [`Beat::flags`]: the host asks to be evicted after a quarter of the lease if it loses both the LUN and the network.
 pub const QUICK_EVICT: u64 = 4;
-/// Bit of [`Beat::flags`]: the host evicts others that quickly only if they ask for it. Earlier releases always do.
+/// Bit of [`Beat::flags`]: the host evicts others that quickly only if they ask for it. It is always set, because 0.7.0 reads it.
 pub const GIVES_GRACE: u64 = 8;
 /// Bit of [`Beat::flags`]: the host is mounting, and does not know yet whether the storage can fence it. This only delays its eviction.
 pub const FENCING_UNTESTED: u64 = 16;
@@ -376,8 +376,7 @@ impl Record {
         self.settings.clone().set(key, value)
     }
 
-    /// Applies a SETTING record. Below [`RETENTION_LEVEL`], hosts of earlier releases must compute the same record, and they do not know
-    /// [`RETENTION_KEY`].
+    /// Applies a SETTING record. A key has no effect below its level, because the records that follow it on the LUN were computed that way.
     pub fn store_setting(&mut self, key: &str, value: u64) {
         if key == RETENTION_KEY && self.settings.level >= RETENTION_LEVEL {
             self.retention_seconds = value;
@@ -443,22 +442,22 @@ pub struct Settings {
 /// | 8 | an inherited extent may have any birth generation of its owner |
 /// | 9 | writer epochs in records and inodes |
 pub const FEATURE_LEVEL: u32 = 9;
-/// The first level at which a host may resume its open files after an eviction. Earlier releases would write to them without a trace.
+/// The level to which a mount raises every volume. The file system uses the features up to this level without asking.
+pub const MIN_MOUNTED_LEVEL: u32 = 9;
+/// The first level at which a host may resume its open files after an eviction.
 pub const RESUME_LEVEL: u32 = 9;
 /// The name of the setting with which the first host that has the mount option `resume` starts the writer epochs.
 pub const RESUME_KEY: &str = "resume";
-/// The first level at which inherited extents are merged. The fsck of earlier releases would take them for damage.
-pub const COMPACTION_LEVEL: u32 = 8;
 /// The first level at which a host may replace its daemon without leaving the cluster.
 pub const RESTART_LEVEL: u32 = 7;
-/// The first level with ACLs and with immutable and append-only files. Earlier releases would not enforce them.
-pub const ACCESS_CONTROL_LEVEL: u32 = 6;
 /// The first level at which a volume may retain deleted images.
 pub const RETENTION_LEVEL: u32 = 5;
 /// The name of the setting that is stored in [`Record::retention_seconds`].
 pub const RETENTION_KEY: &str = "undelete";
 /// Its highest value: 365 days.
 pub const MAX_RETENTION_SECONDS: u32 = 365 * 86_400;
+/// How long a new volume retains deleted images.
+pub const DEFAULT_RETENTION_SECONDS: u32 = 86_400;
 /// The first level at which a volume may have a map.
 pub const MAP_LEVEL: u32 = 4;
 

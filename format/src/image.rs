@@ -23,8 +23,6 @@ pub enum Temporary {
     WorkingCopy,
     /// A snapshot or clone that is not complete yet.
     NewVersion,
-    /// The same from an early release, which neither locks the file nor adds [`PART_SUFFIX`].
-    UnlockedNewVersion,
     /// A backup that is being written.
     Export,
     /// An image that is being imported.
@@ -39,7 +37,7 @@ impl Temporary {
         if has_prefix(WORKING_COPY_PREFIX) {
             Some(Self::WorkingCopy)
         } else if has_prefix(NEW_VERSION_PREFIX) {
-            Some(if is_part { Self::NewVersion } else { Self::UnlockedNewVersion })
+            Some(Self::NewVersion)
         } else if has_prefix(EXPORT_PREFIX) && is_part {
             Some(Self::Export)
         } else {
@@ -58,7 +56,7 @@ mod tests {
         for (name, kind) in [
             (".luna-temp-web.raw", Temporary::WorkingCopy),
             (".luna-new-0a.part", Temporary::NewVersion),
-            (".luna-new-0a", Temporary::UnlockedNewVersion),
+            (".luna-new-0a", Temporary::NewVersion),
             (".luna-export-0a-0b.part", Temporary::Export),
             (".web.raw.import-0123abcd", Temporary::Import),
         ] {

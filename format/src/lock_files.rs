@@ -3,20 +3,20 @@
 //! Nobody is held up while a service stands by, so a request for one of these locks does not hasten the eviction of a silent host. A command
 //! that somebody waits for says so by opening the file with `O_DSYNC`, which has no other effect on a file that is never written.
 //!
-//! Invariant: services need not state anything but the name, because those of earlier releases do not.
+//! Invariant: services need not state anything but the name.
 
 /// Ends the name of every lock file.
 const SUFFIX: &str = ".lock";
 /// The directory of policies and jobs. Services queue up at all lock files in it.
 pub const STORE_DIRECTORY: &str = ".luna-protect";
-/// Held by the `luna send` that replicates a set at intervals.
-pub const SERVICE_LOCK: &str = ".service.lock";
+/// Held by a `luna send --every` of 0.7.0, which may outlast the upgrade of its host.
+const SERVICE_LOCK: &str = ".service.lock";
 /// Held while a recovery point is sent.
 pub const SEND_LOCK: &str = ".send.lock";
 /// Held while a recovery point is received.
 pub const RECEIVE_LOCK: &str = ".receive.lock";
-/// Held by the `luna send` whose host is best placed to replicate a set.
-pub const PREFERRED_LOCK: &str = ".preferred.lock";
+/// Held by the `luna send --every` of 0.7.0 whose host runs the VM.
+const PREFERRED_LOCK: &str = ".preferred.lock";
 /// Held while a snapshot schedule works in a directory.
 pub const SCHEDULE_LOCK: &str = ".luna-snapshot.lock";
 

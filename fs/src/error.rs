@@ -31,7 +31,7 @@ pub enum Stop {
     Full,
     /// This slot's grant is too small, and the quota cannot refill it. Collect the grants of other slots, then restart.
     Quota(QuotaShortfall),
-    /// This host lacks the metadata change lock, has paused changes, or takes part in `luna freeze`. Wait until that ends, then restart.
+    /// This host is frozen, for `luna freeze` or a restart. Wait for the thaw, then restart.
     ChangesBlocked,
     /// The operation needs a free segment for metadata, or the rest of the first segment of a group. Zero it under the lock of the group, then
     /// restart.
@@ -163,6 +163,9 @@ pub enum FsError {
     /// EIO: data that was buffered could not be written.
     #[error("previously written data was lost; see the log for the cause")]
     Lost,
+    /// EIO: the file has the mark [`luna_format::attribute::LOST_WRITES`].
+    #[error("the file is marked as damaged; 'luna status' says what to do")]
+    Incomplete,
     /// EIO: this host has withdrawn.
     #[error("this host has withdrawn from the volume: {0}; unmount and mount again")]
     Withdrawn(String),
@@ -226,7 +229,7 @@ impl FsError {
             Self::Interrupted => libc::EINTR,
             Self::ReadOnly => libc::EROFS,
             Self::Lun(_) if self.is_lun_full() => libc::ENOSPC,
-            Self::Corrupt(_) | Self::Damaged { .. } | Self::Lun(_) | Self::Lost | Self::Withdrawn(_) => libc::EIO,
+            Self::Corrupt(_) | Self::Damaged { .. } | Self::Lun(_) | Self::Lost | Self::Incomplete | Self::Withdrawn(_) => libc::EIO,
         }
     }
 }

@@ -5,7 +5,7 @@
 //! - [`fuse`] translates requests of the kernel.
 //! - [`mount`] is one mounted file system: open and close, lock release, background write-back.
 //! - [`mod@file`] moves file data: read, write, truncate, and the inodes in use with their caches.
-//! - [`volume`] runs operations: takes locks, restarts, commits. Also checkpoint, metadata pause, reaper and free space.
+//! - [`volume`] runs operations: takes locks, restarts, commits. Also checkpoint, reaper and free space.
 //! - [`op`] has one file for each operation on names and attributes.
 //! - [`metadata`] has cached blocks, transactions, the allocator, inodes, extents and directories. No I/O, no threads, no clock.
 //! - [`error`] says what ends or restarts an operation.

@@ -19,7 +19,7 @@ const FUSE_WRITE: u32 = 16;
 const FUSE_INIT: u32 = 26;
 const FUSE_INTERRUPT: u32 = 36;
 const THREADS: usize = 3;
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_mins(1);
 
 /// What the handler of a WRITE has seen.
 struct Call {

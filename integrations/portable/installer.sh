@@ -10,10 +10,6 @@ set -eu
 program=/usr/sbin/luna
 manifest=/usr/share/luna/installed-files
 installed_copy=/usr/share/luna/install.sh
-# Earlier releases installed below /usr/local.
-old_program=/usr/local/sbin/luna
-old_manifest=/usr/local/share/luna/installed-files
-old_copy=/usr/local/share/luna/install.sh
 # mount(8), mkfs(8) and fsck(8) search only /sbin.
 helpers="mkfs.luna fsck.luna mount.luna mount.fuse.luna umount.fuse.luna"
 installer=$(realpath "$0")
@@ -64,37 +60,16 @@ copy_files() {
     fi
 }
 
-# Prints the files of an installation in /usr/local. `make install` kept no list, so its files are found by the new names, which are on stdin.
-files_in_usr_local() {
-    [ ! -e $old_manifest ] || cat $old_manifest
-    [ -f $old_program ] && [ ! -L $old_program ] || return 0
-    sed -n 's/vendor-completions/site-functions/; s|^/usr/|/usr/local/|p' | while read -r file; do
-        if [ -e "$file" ] || [ -L "$file" ]; then echo "$file"; fi
-    done
-}
-
-# Lines in fstab, scripts and running daemons may name these paths, so they remain as links on a host that had them.
-old_paths_in_use() {
-    printf '%s\n' $old_program /usr/local/libexec/luna/stop-vms $old_copy
-    for name in $helpers; do echo "/usr/local/sbin/$name"; done
-}
-
-# `systemctl reenable` would lose the instances of templates, and links that an administrator has added.
-move_unit_links() {
-    find /etc/systemd/system /run/systemd/system -type l -lname '/usr/local/lib/systemd/system/*' 2>/dev/null | while read -r link; do
-        old_unit=$(readlink "$link")
-        unit=/usr/${old_unit#/usr/local/}
-        if grep -qxF "$old_unit" "$1" && [ -e "$unit" ]; then ln -sfn "$unit" "$link"; fi
-    done
-}
-
 install_luna() {
     ! is_packaged || fail "$program belongs to a package; upgrade that package, or remove it first"
+    # Its programs and units would take precedence.
+    [ ! -f /usr/local/sbin/luna ] || [ -L /usr/local/sbin/luna ] ||
+        fail "Luna is installed in /usr/local; first install the archive of 0.7.0, which moves it to /usr, or remove it"
     [ -w /usr ] || fail "/usr is read-only; install the RPM or the Debian package with the tools of this distribution"
     version=$("$binary" --version) || fail "the program does not run here; unpack the archive for $(uname -m) on a file system without noexec"
     # The installer's copy is made last, so the repetition of a failed installation is no upgrade.
     is_upgrade=
-    if [ -e $installed_copy ] || [ -e $old_program ]; then is_upgrade=yes; fi
+    if [ -e $installed_copy ]; then is_upgrade=yes; fi
     # A trial run finds the names of the files. They are recorded first, so that --uninstall also cleans up after a failure.
     copy_files "$stage/root"
     {
@@ -102,23 +77,17 @@ install_luna() {
         for name in $helpers; do echo "/sbin/$name"; done
         echo $installed_copy
     } | sorted >"$stage/new"
-    files_in_usr_local <"$stage/new" >"$stage/old"
     install -d "${manifest%/*}"
     touch $manifest
-    sorted -o $manifest $manifest "$stage/new" "$stage/old"
-    old_paths_in_use | sorted | LC_ALL=C comm -12 - $manifest >"$stage/links"
-    sorted -o "$stage/new" "$stage/new" "$stage/links"
+    sorted -o $manifest $manifest "$stage/new"
+    # An installation that 0.7.0 has moved from /usr/local lists the links that it has left there. Lines in fstab may name them.
+    sed -n '\|^/usr/local/|p' $manifest | sorted -o "$stage/new" "$stage/new" -
 
     copy_files ""
     if [ "$(realpath /sbin)" != "$(realpath /usr/sbin)" ]; then
         for name in $helpers; do ln -sf $program "/sbin/$name"; done
     fi
-    while read -r link; do
-        install -d "${link%/*}"
-        ln -sf "/usr/${link#/usr/local/}" "$link"
-    done <"$stage/links"
-    move_unit_links $manifest
-    { LC_ALL=C comm -23 $manifest "$stage/new" && echo $old_manifest; } | remove_files
+    LC_ALL=C comm -23 $manifest "$stage/new" | remove_files
     cp "$stage/new" $manifest
 
     if command -v restorecon >/dev/null; then restorecon -i -f $manifest || true; fi
@@ -132,13 +101,14 @@ install_luna() {
     if [ -z "$is_upgrade" ] && [ -S /run/udev/control ]; then udevadm trigger --subsystem-match=block --action=change || true; fi
     install "$installer" $installed_copy
     echo "Installed $version in /usr. The manual is in /usr/share/doc/luna."
-    [ ! -s "$stage/old" ] || echo "Removed the earlier installation from /usr/local. The paths of its programs remain as links."
     [ -z "$is_upgrade" ] || echo "Mounted volumes keep their daemons until you run 'luna restart'."
+    # The mounts may also be those of a package that was removed.
+    $program check-upgrade || true
 }
 
 uninstall_luna() {
-    [ -e $manifest ] || [ -e $old_manifest ] || fail "this installer has installed nothing here, because $manifest does not exist"
-    for list in $manifest $old_manifest; do [ ! -e "$list" ] || cat "$list"; done | sorted >"$stage/installed"
+    [ -e $manifest ] || fail "this installer has installed nothing here, because $manifest does not exist"
+    sorted $manifest >"$stage/installed"
     if is_packaged || is_of_unknown_origin; then
         uninstall_beside_package
         return
@@ -146,7 +116,7 @@ uninstall_luna() {
     if has_systemd; then systemctl stop luna-ha.service luna-protect.service luna-web.service || true; fi
     if command -v systemctl >/dev/null; then systemctl --quiet disable luna-ha.service || true; fi
     remove_files <"$stage/installed"
-    printf '%s\n' $manifest $old_manifest | remove_files
+    echo $manifest | remove_files
     rmdir /etc/luna 2>/dev/null || true
     if has_systemd; then systemctl daemon-reload || true; fi
     echo "Removed Luna."
@@ -156,14 +126,13 @@ uninstall_luna() {
 
 # A package that was installed later has taken over the services and most of the files.
 uninstall_beside_package() {
-    move_unit_links "$stage/installed"
     if is_packaged; then
         # A package lists the helpers only in /usr/sbin, and units may be listed in /lib.
         files_of_package | sed 's|^/lib/|/usr/lib/|' | sorted | LC_ALL=C comm -13 - "$stage/installed" | grep -v '^/sbin/' | remove_files
     else
         grep '^/usr/local/' "$stage/installed" | remove_files
     fi
-    printf '%s\n' $manifest $old_manifest | remove_files
+    echo $manifest | remove_files
     if has_systemd; then systemctl daemon-reload || true; fi
     echo "Removed the files of the archive. $program and the other files of its package remain."
 }

@@ -64,6 +64,9 @@ if [ -d /run/systemd/system ]; then
 fi
 # LUNs that are attached already get their links in /dev/disk/by-label.
 if [ "$1" = 1 ] && [ -S /run/udev/control ]; then udevadm trigger --subsystem-match=block --action=change || :; fi
+# An upgrade leaves the mounts running, so this is the time to say what the next boot would refuse.
+# A first installation may find the mounts and the units of an archive or a package that was removed.
+/usr/sbin/luna check-upgrade || :
 
 %preun
 if [ "$1" = 0 ]; then

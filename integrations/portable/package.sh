@@ -3,7 +3,7 @@
 #
 #   integrations/portable/package.sh BINARY DIR [VERSION]
 #
-# VERSION has the form 0.6.0-1, and is by default that of Cargo.toml with the release 1. The same commit and the same binary give the same bytes.
+# VERSION has the form 0.8.0-1, and is by default that of Cargo.toml with the release 1. The same commit and the same binary give the same bytes.
 set -euo pipefail
 binary=$(realpath "$1")
 mkdir -p "$2"
@@ -12,7 +12,7 @@ cd "$(dirname "$0")/../.."
 tree=$PWD
 version=${3:-$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)-1}
 if [[ ! $version =~ ^[0-9][0-9A-Za-z.+~]*-[0-9A-Za-z.+~]+$ ]]; then
-    echo "package: the version '$version' is invalid; give a version and a release, as in 0.6.0-2" >&2
+    echo "package: the version '$version' is invalid; give a version and a release, as in 0.8.0-2" >&2
     exit 2
 fi
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}

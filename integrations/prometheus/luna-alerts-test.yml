@@ -128,14 +128,14 @@ tests:
           - exp_labels: {severity: warning, volume: vms, set: web}
             exp_annotations:
               summary: "Replication of web on the volume vms is late"
-              description: "Its lag exceeds three intervals plus a minute, or 30 hours without a schedule. Run 'luna status' for the last error, and check 'luna send'."
+              description: "Its lag exceeds three intervals plus a minute, or 30 hours without a schedule. Run 'luna status' for the last error, and check 'luna protect'."
       - eval_time: 20m
         alertname: LunaReplicationNoFirstCopy
         exp_alerts:
           - exp_labels: {severity: warning, volume: vms, set: new}
             exp_annotations:
               summary: "new on the volume vms has not completed its first copy"
-              description: "A failover is not possible yet. Run 'luna status' for the last error, and check 'luna send'."
+              description: "A failover is not possible yet. Run 'luna status' for the last error, and check 'luna protect'."
       - eval_time: 20m
         alertname: LunaReplicationSuperseded
         exp_alerts:
@@ -184,7 +184,7 @@ tests:
           - exp_labels: {severity: warning, volume: vms, set: vm9}
             exp_annotations:
               summary: "The replica site of vm9 on the volume vms is nearly full"
-              description: "Enlarge its volume or quota, or delete old recovery points with 'luna restore --prune'."
+              description: "Enlarge its volume or quota, or delete old recovery points with 'luna replica prune'."
   - name: a late set stays late while it is briefly unknown, and recovers
     interval: 1m
     input_series:
@@ -197,7 +197,7 @@ tests:
           - exp_labels: {severity: warning, volume: vms, set: web}
             exp_annotations:
               summary: "Replication of web on the volume vms is late"
-              description: "Its lag exceeds three intervals plus a minute, or 30 hours without a schedule. Run 'luna status' for the last error, and check 'luna send'."
+              description: "Its lag exceeds three intervals plus a minute, or 30 hours without a schedule. Run 'luna status' for the last error, and check 'luna protect'."
       - {eval_time: 19m, alertname: LunaReplicationLate}
   - name: the lag is unknown only if no host can read it
     interval: 1m

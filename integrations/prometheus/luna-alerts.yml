@@ -131,14 +131,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Replication of {{ $labels.set }} on the volume {{ $labels.volume }} is late"
-          description: "Its lag exceeds three intervals plus a minute, or 30 hours without a schedule. Run 'luna status' for the last error, and check 'luna send'."
+          description: "Its lag exceeds three intervals plus a minute, or 30 hours without a schedule. Run 'luna status' for the last error, and check 'luna protect'."
       - alert: LunaReplicationNoFirstCopy
         expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 2)
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.set }} on the volume {{ $labels.volume }} has not completed its first copy"
-          description: "A failover is not possible yet. Run 'luna status' for the last error, and check 'luna send'."
+          description: "A failover is not possible yet. Run 'luna status' for the last error, and check 'luna protect'."
       - alert: LunaReplicationSuperseded
         expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 3)
         for: 1m
@@ -187,7 +187,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The replica site of {{ $labels.set }} on the volume {{ $labels.volume }} is nearly full"
-          description: "Enlarge its volume or quota, or delete old recovery points with 'luna restore --prune'."
+          description: "Enlarge its volume or quota, or delete old recovery points with 'luna replica prune'."
       - alert: LunaReplicationUnknown
         expr: max by (volume) (luna_replication_known) == 0
         for: 15m

@@ -22,7 +22,7 @@ use File::stat ();
 use IO::Handle ();
 
 use PVE::Storage::Custom::Luna::Child qw(run_in_child);
-use PVE::Storage::Custom::Luna::Command qw(is_too_old luna);
+use PVE::Storage::Custom::Luna::Command qw(luna);
 use PVE::Storage::Custom::Luna::Deletion qw(assert_not_held delete_snapshots is_auxiliary is_scheduled remove_saved_configuration);
 use PVE::Storage::Custom::Luna::Devices qw(attach attach_with_bypass detach device_of);
 use PVE::Storage::Custom::Luna::Drives qw(drives_using is_hard_disk is_hot_plugged uses_io_uring why_file_only);
@@ -177,10 +177,28 @@ sub status {
     return ($space->{total_bytes}, $space->{free_bytes}, $space->{total_bytes} - $space->{free_bytes}, 1);
 }
 
+# A disk that is marked as damaged cannot be read. That must not end a listing, which Proxmox VE also needs to restore or delete the disk.
+sub tolerating_damage {
+    my ($file_size_info) = @_;
+
+    return sub {
+        my ($path, $timeout, $format, @rest) = @_;
+
+        my @info = eval { $file_size_info->($path, $timeout, $format, @rest) };
+        if (my $error = $@) {
+            my $stat = $error =~ m!Input/output error! && File::stat::stat($path) or die $error;
+            @info = ($stat->size, $format, $stat->blocks * 512, undef, $stat->ctime);
+        }
+        return wantarray ? @info : $info[0];
+    };
+}
+
 sub listing {
     my ($storeid, $scfg, $code) = @_;
 
     local $NEEDS_ALL_FORMATS = 1;
+    my $file_size_info = tolerating_damage(\&PVE::Storage::Plugin::file_size_info);
+    local *PVE::Storage::Plugin::file_size_info = $file_size_info;
     # A task lists the images to name a new disk. It must not fail because a listing for the web interface is stuck.
     my %patience = is_task() ? (is_needed => 1, timeout_s => $TASK_LIST_TIMEOUT_S) : (timeout_s => $LIST_TIMEOUT_S);
     my $results = without_blocking($storeid, $scfg, name => 'list', code => $code, %patience)
@@ -446,8 +464,7 @@ sub create_base {
     move_disk(scalar($class->filesystem_path($scfg, $volname)), $path);
     chmod(0444, $path) or warn "chmod '$path' failed - $!\n";
     # 'dir' protects its templates in the same way, and its free_image clears the flag
-    eval { run_command(['/usr/bin/chattr', '+i', $path], errfunc => sub { }); 1 }
-        or log_note("$path is not protected against root: the immutable flag needs feature level 6");
+    eval { run_command(['/usr/bin/chattr', '+i', $path]); 1 } or log_note("$path is not protected against root: $@");
     return $new_volname;
 }
 
@@ -506,14 +523,9 @@ sub volume_rollback_is_possible {
     die "can't rollback, snapshot '$snap' does not exist on '$volname'\n" if !-e $path;
     # Proxmox VE rolls the disks back one by one, and undoes nothing if one fails. So this must fail now if another node uses the image.
     # Users on this node do not count, because the VM is stopped only after this call.
-    return 1 if eval {
-        # The warnings are about the rest of the guest, which Proxmox VE rolls back too.
-        local $SIG{__WARN__} = sub { };
-        luna(['rollback', '--dry-run', scalar($class->filesystem_path($scfg, $volname)), $path]);
-        1;
-    };
-    die $@ if !is_too_old($@);
-    warn "cannot check whether another node uses '$volname', because luna on this node is too old\n";
+    # The warnings are about the rest of the guest, which Proxmox VE rolls back too.
+    local $SIG{__WARN__} = sub { };
+    luna(['rollback', '--dry-run', scalar($class->filesystem_path($scfg, $volname)), $path]);
     return 1;
 }
 
@@ -522,7 +534,8 @@ sub volume_snapshot_rollback {
 
     return $class->SUPER::volume_snapshot_rollback($scfg, $storeid, $volname, $snap) if !$class->is_raw($volname);
     detach(scalar($class->filesystem_path($scfg, $volname)));
-    luna(['rollback', map { scalar($class->filesystem_path($scfg, $volname, $_)) } undef, $snap]);
+    # Proxmox VE has asked the user, and would never show or delete a snapshot with the former content.
+    luna(['rollback', '--discard', map { scalar($class->filesystem_path($scfg, $volname, $_)) } undef, $snap]);
     return undef;
 }
 

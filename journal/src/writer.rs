@@ -360,10 +360,8 @@ impl Journal {
             return;
         }
         s.retired = seq;
-        while s.live.front().is_some_and(|l| l.sequence <= seq) {
-            if let Some(l) = s.live.pop_front() {
-                s.tail = l.end;
-            }
+        while let Some(l) = s.live.pop_front_if(|l| l.sequence <= seq) {
+            s.tail = l.end;
         }
     }
 
@@ -572,7 +570,7 @@ impl Journal {
         h.tail_sequence = s.retired + 1;
         h.state = state;
         h.damage = s.damage;
-        // An earlier release that opens a clean journal would copy this field without updating it.
+        // Early releases have copied this field from a clean journal without updating it.
         h.reach = if state == STATE_CLEAN { 0 } else { on_disk.end };
         // A clean journal has no owner. Store the lowest incarnation that may open it.
         h.incarnation = if state == STATE_CLEAN { self.incarnation + 1 } else { self.incarnation };

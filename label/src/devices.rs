@@ -6,9 +6,9 @@ use crate::luns::{label, open};
 use crate::superblock::newest_superblock;
 use luna_format::identity::VolumeLun;
 use luna_lun::{Disk, LunError, LunSpec, device};
+use luna_sys::threads::finish_all_within;
 use std::path::PathBuf;
-use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time limit for examining all devices. A device without a working path never replies.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -58,17 +58,14 @@ pub fn twins(lun: VolumeLun, own: &[String]) -> Vec<Twin> {
     if own.is_empty() {
         return Vec::new();
     }
-    let (sender, results) = channel();
+    let mut reads = Vec::new();
     for path in device::all().unwrap_or_default() {
         let found = luna_lun::identity::identifiers(&path);
         if !found.is_empty() && !found.iter().any(|identifier| own.contains(identifier)) {
-            let sender = sender.clone();
-            std::thread::spawn(move || examine(path, lun, &found).map(|twin| sender.send(twin)));
+            reads.push(move || examine(path, lun, &found));
         }
     }
-    drop(sender);
-    let deadline = Instant::now() + SEARCH_TIMEOUT;
-    std::iter::from_fn(|| results.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()).collect()
+    finish_all_within("luna-label", SEARCH_TIMEOUT, reads).into_iter().filter_map(Option::flatten).collect()
 }
 
 fn examine(path: PathBuf, lun: VolumeLun, found: &[String]) -> Option<Twin> {

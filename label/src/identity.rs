@@ -56,7 +56,7 @@ pub fn of_device(spec: &LunSpec) -> Vec<String> {
 /// The identifiers that are recorded on a LUN. A bad sector counts as no record, so that it does not keep the volume from mounting.
 pub fn recorded(disk: &dyn Disk, lun: VolumeLun) -> Vec<String> {
     let mut block = Block::zeroed();
-    disk.read_at(&mut block.0, IDENTITY_BLOCK * BLOCK_U64).map(|()| lun.read_identifiers(&block)).unwrap_or_default()
+    disk.read_at(&mut block.0, IDENTITY_BLOCK * BLOCK_U64).map_or_default(|()| lun.read_identifiers(&block))
 }
 
 /// Makes the device with these identifiers the original, instead of any other.

@@ -19,12 +19,12 @@ use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, VolumeId, mbr};
 use luna_lun::span::Span;
 use luna_lun::{Disk, Durability, Lun, LunError, LunSpec, OpenOptions, bad_blocks, device};
+use luna_sys::threads::finish_all_within;
 use std::cmp::Ordering;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time limit for reading the labels of all devices. A device without a working path never replies.
 const SEARCH: Duration = Duration::from_secs(3);
@@ -343,9 +343,11 @@ pub fn is_log_empty(lun: &dyn Disk) -> Result<bool, LunsError> {
     Ok(newest_record(lun, volume, &sb)?.is_none())
 }
 
-/// Whether the volume on this LUN is as `mkfs` has made it. Each host that mounts it writes to the front.
+/// Whether the volume on this LUN is as `mkfs` has made it. Each host that mounts it leaves a heartbeat block in the front.
 pub fn was_never_mounted(lun: &dyn Disk, sb: &Superblock) -> Result<bool, LunError> {
-    is_front_empty(lun, sb, &[IDENTITY_BLOCK])
+    // `mkfs` stores the settings of the volume in the first record of the membership log.
+    let first_record = sb.log_start + 1;
+    is_front_empty(lun, sb, &[IDENTITY_BLOCK, first_record])
 }
 
 /// Whether all blocks of the front are zero, but the superblock and these.
@@ -435,7 +437,7 @@ impl VolumeLuns {
         let front = usize::from(map.front.first.lun);
         let Some(disk) = &disks[front] else { return Ok(()) };
         let (id, _, sb) = newest_superblock(&**disk)?;
-        let name = |n: usize| self.specs[n].as_ref().map(ToString::to_string).unwrap_or_default();
+        let name = |n: usize| self.specs[n].as_ref().map_or_default(ToString::to_string);
         // an emptied LUN that had the front gets its heartbeats in another order
         let is_checked = |n: &usize| map.chunks_on(*n) > 0 && !map.front.places().any(|p| usize::from(p.lun) == *n);
         for n in map.used_luns().filter(is_checked) {
@@ -553,21 +555,9 @@ impl Search<'_> {
 /// The identity of the LUN on each block device of this machine. One thread reads each, because a read of a device without paths may never
 /// end.
 fn labels_of_devices() -> Vec<(PathBuf, [u8; 16])> {
-    let (sender, results) = channel();
-    for path in device::all().unwrap_or_default() {
-        let sender = sender.clone();
-        std::thread::spawn(move || {
-            let id = open(&LunSpec::Path(path.clone())).ok().and_then(|d| label(&*d).ok()??.id());
-            id.map(|id| sender.send((path, id)))
-        });
-    }
-    drop(sender);
-    let until = Instant::now() + SEARCH;
-    let mut all = Vec::new();
-    while let Ok(one) = results.recv_timeout(until.saturating_duration_since(Instant::now())) {
-        all.push(one);
-    }
-    all
+    let read = |path: PathBuf| Some((path.clone(), label(&*open(&LunSpec::Path(path)).ok()?).ok()??.id()?));
+    let reads = device::all().unwrap_or_default().into_iter().map(|path| move || read(path));
+    finish_all_within("luna-label", SEARCH, reads).into_iter().filter_map(Option::flatten).collect()
 }
 
 #[cfg(test)]

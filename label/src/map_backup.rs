@@ -2,7 +2,7 @@
 //!
 //! Without it, overwriting the start of one LUN would make the data on all the others unreachable. Only a repair reads it.
 //!
-//! Invariant: a backup is valid only while no heartbeat names a newer map, because it is not updated during a move or by earlier releases.
+//! Invariant: a backup is valid only while no heartbeat names a newer map, because a move does not update it, and early releases did not.
 
 use luna_format::map::Map;
 use luna_format::superblock::Superblock;

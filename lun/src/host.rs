@@ -32,5 +32,5 @@ pub fn client_name(volume: &VolumeId, slot: Slot) -> String {
 
 /// The common prefix of all client names of a volume.
 pub fn volume_name(volume: &VolumeId) -> String {
-    volume.iter().take(8).map(|b| format!("{b:02x}")).collect()
+    hex::encode(&volume[..8])
 }

@@ -8,6 +8,7 @@
 //! Parsing opens no file and no connection. Printing a [`LunSpec`] and parsing the text gives the same `LunSpec`. Text without a scheme is
 //! a path. An unknown scheme is an error.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -137,36 +138,29 @@ fn export_name(text: &str, raw: &str) -> Result<String, LunError> {
 }
 
 fn decode(text: &str, raw: &str) -> Result<String, LunError> {
-    let mut bytes = Vec::with_capacity(raw.len());
-    let mut rest = raw.as_bytes();
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let hex = rest.get(..2).and_then(|two| std::str::from_utf8(two).ok()).filter(|two| two.bytes().all(|b| b.is_ascii_hexdigit()));
-        let value = hex.and_then(|two| u8::from_str_radix(two, 16).ok()).ok_or_else(|| bad(text, "'%' needs two hex digits"))?;
-        bytes.push(value);
-        rest = &rest[2..];
+    // The decoder would keep such a '%' as it is.
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !raw.split('%').skip(1).all(is_escape) {
+        return Err(bad(text, "'%' needs two hex digits"));
     }
-    match String::from_utf8(bytes) {
-        Ok(name) if !name.contains('\0') => Ok(name),
+    match percent_decode_str(raw).decode_utf8() {
+        Ok(name) if !name.contains('\0') => Ok(name.into_owned()),
         _ => Err(bad(text, "a name is not valid UTF-8, or contains a NUL byte")),
     }
 }
 
 fn encode(name: &str) -> String {
-    let mut out = String::with_capacity(name.len());
-    for byte in name.bytes() {
-        match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' | b'/' | b'@' | b':' | b'+' | b',' => {
-                out.push(char::from(byte));
-            }
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~')
+        .remove(b'/')
+        .remove(b'@')
+        .remove(b':')
+        .remove(b'+')
+        .remove(b',');
+    utf8_percent_encode(name, ENCODED).to_string()
 }
 
 fn bracketed(host: &str) -> String {

@@ -1,5 +1,7 @@
 //! Errors of mounting and unmounting. Each message is one line with the cause and what to do.
 
+use luna_control::release::PREVIOUS_RELEASE;
+
 /// Why a mount or unmount failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
@@ -21,6 +23,18 @@ pub enum NodeError {
         /// The LUN.
         lun: String,
     },
+    /// A member runs a release with which this one cannot share a volume safely.
+    #[error(
+        "{host} has mounted the volume with a release before {PREVIOUS_RELEASE}; upgrade all hosts to {PREVIOUS_RELEASE} first, or unmount the \
+         volume on all of them"
+    )]
+    UnsupportedMember {
+        /// The name of that member.
+        host: String,
+    },
+    /// The feature level could not be raised.
+    #[error("the new feature level of the volume was not stored in time; check the paths to the LUN, and mount again")]
+    LevelTimeout,
     /// The LUN can only be read, so this host cannot join the cluster.
     #[error("{lun} is read-only; mount it with '-o ro' to read its files, or make it writable")]
     ReadOnly {
@@ -83,6 +97,13 @@ pub enum NodeError {
          or accept the risk with -o fence=lease, for example for a device that only this host uses"
     )]
     LeaseOnly(String),
+    /// The NBD server cannot fence, and no other fencing method was configured.
+    #[error(
+        "the server of {0} cannot fence a failed host, so a late write could replace newer data, which fsck does not detect; export the \
+         LUN with 'luna serve', or with qemu-storage-daemon and -o fence_qmp=SOCKET, or give -o fence_cmd=PROGRAM to power the host off; \
+         or accept the risk with -o fence=lease, or on a mounted volume with 'luna tune DIR fence=lease'"
+    )]
+    ServerCannotFence(String),
     /// Another process serves the file as a LUN.
     #[error("another process serves it as a LUN; mount the address of that server, for example nbd://HOST/EXPORT")]
     Served,

@@ -523,7 +523,7 @@ mod tests {
         let (target, fenced) = unbounded();
         let (takeovers, _) = takeovers(Target(target));
         perform(&takeovers, Takeover { slot: 1, incarnation: 5, step: TakeoverStep::Fence { at_target: true } });
-        assert_eq!(fenced.recv_timeout(Duration::from_secs(60)), Ok((1, 5, Some("luna-fence".into()))));
+        assert_eq!(fenced.recv_timeout(Duration::from_mins(1)), Ok((1, 5, Some("luna-fence".into()))));
     }
 
     #[test]

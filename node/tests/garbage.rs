@@ -68,10 +68,6 @@ fn hello() -> Hello {
     Hello { version: WIRE_VERSION, volume: VOLUME, slot: 1, incarnation: 5, to_slot: 0, received: 900 }
 }
 
-fn unhex(s: &str) -> Vec<u8> {
-    (0..s.len() / 2).map(|i| u8::from_str_radix(&s[2 * i..2 * i + 2], 16).unwrap()).collect()
-}
-
 /// Records the first bytes of a caller.
 fn opening() -> String {
     struct Recorder(Vec<u8>);
@@ -91,7 +87,7 @@ fn opening() -> String {
     }
     let mut said = Recorder(Vec::new());
     let _ = noise::dial(&Keys::new(VOLUME, &SECRET).unwrap(), &mut said, &hello(), |_, _| Ok(()));
-    said.0.iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(said.0)
 }
 
 fn packets() -> Vec<Packet> {
@@ -137,7 +133,7 @@ fn invalid_input_is_rejected_with_bounded_memory() {
 /// Both sides of the handshake, with damaged messages.
 fn handshakes(rng: &mut fastrand::Rng) {
     let keys = Keys::new(VOLUME, &SECRET).unwrap();
-    let good = unhex(OPENING);
+    let good = hex::decode(OPENING).unwrap();
     let heard = noise::accept_handshake(&keys, &mut Tape(Cursor::new(&good)));
     assert_eq!(heard.ok().map(|h| h.claim), Some(hello()), "the recording is not accepted; a new one is {}", opening());
     let mut accepted = 0;

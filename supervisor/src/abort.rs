@@ -21,7 +21,7 @@ pub fn on_panic() {
             std::process::exit(1);
         }
         // this thread still holds its mutexes here, so no other thread can read its half-changed data
-        let place = info.location().map(|l| format!("{}:{}", l.file(), l.line())).unwrap_or_default();
+        let place = info.location().map_or_default(|l| format!("{}:{}", l.file(), l.line()));
         let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
         let text = text.replace('\n', "; ");
         // no core dump: while the kernel writes one, mount and connections stay open, and processes and other hosts wait

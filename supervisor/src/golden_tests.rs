@@ -1,4 +1,4 @@
-//! Reads the messages that the processes of a mount have exchanged in earlier releases (`tests/golden/restart`).
+//! Reads the messages that the processes of a mount have exchanged in the previous release (`tests/golden/restart`).
 
 use serde::{Serialize, de::DeserializeOwned};
 

@@ -92,7 +92,6 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     }
     // fails after a normal unmount, because the connection no longer exists
     let _ = File::from(rustix::io::dup(std::io::stdin())?).write_all(b"1");
-    luna_client::earlier_sockets::remove_dead_links(Path::new(luna_client::runtime_dir::DIR));
     // Stopping fails while all paths are down. A thread of the daemon that was inside an ioctl may also have created one more device.
     while stale::stop_all(owner).is_err() || stale::has_any(owner) {
         std::thread::sleep(RETRY_INTERVAL);

@@ -166,9 +166,8 @@ mod tests {
     use super::*;
     use tracing_subscriber::layer::SubscriberExt;
 
-    fn journald(name: &str) -> (UnixDatagram, &'static Path) {
-        let path = std::env::temp_dir().join(format!("luna-journal-{}-{name}", std::process::id()));
-        let _ = std::fs::remove_file(&path);
+    fn journald(dir: &tempfile::TempDir) -> (UnixDatagram, &'static Path) {
+        let path = dir.path().join("socket");
         let socket = UnixDatagram::bind(&path).expect("a socket");
         (socket, Box::leak(path.into_boxed_path()))
     }
@@ -182,7 +181,8 @@ mod tests {
 
     #[test]
     fn entries_have_fields() {
-        let (socket, path) = journald("fields");
+        let dir = tempfile::tempdir().expect("a directory");
+        let (socket, path) = journald(&dir);
         let journal = Journal::new(path, ("LUNA_MOUNT", Path::new("/srv/vms"))).expect("a journal");
         assert!(receive(&socket).is_empty());
         tracing::subscriber::with_default(tracing_subscriber::registry().with(journal), || {
@@ -197,12 +197,12 @@ mod tests {
         for field in [long("LUNA_WHY", "two\nlines"), b"MESSAGE=host failed slot=3 name=\"kvm1\" why=two\\nlines\n".to_vec()] {
             assert!(entry.windows(field.len()).any(|w| w == field), "no {} in {text}", String::from_utf8_lossy(&field));
         }
-        std::fs::remove_file(path).expect("the socket");
     }
 
     #[test]
     fn a_journal_that_does_not_read_is_not_waited_for() {
-        let (socket, path) = journald("full");
+        let dir = tempfile::tempdir().expect("a directory");
+        let (socket, path) = journald(&dir);
         let journal = Journal::new(path, ("LUNA_MOUNT", Path::new("/"))).expect("a journal");
         while journal.dropped.load(Ordering::Relaxed) == 0 {
             journal.send("6", "fills the socket", b"");
@@ -212,6 +212,5 @@ mod tests {
         tracing::subscriber::with_default(tracing_subscriber::registry().with(journal), || tracing::info!("works again"));
         assert!(String::from_utf8_lossy(&receive(&socket)).contains("dropped 1 lines"));
         assert!(String::from_utf8_lossy(&receive(&socket)).contains("works again"));
-        std::fs::remove_file(path).expect("the socket");
     }
 }

@@ -190,7 +190,7 @@ struct Line(Option<NonBlocking>);
 impl Write for Line {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if let Some(queue) = &mut self.0 {
-            let line = escaped(OsStr::from_bytes(bytes.strip_suffix(b"\n").unwrap_or(bytes))) + "\n";
+            let line = escaped(OsStr::from_bytes(bytes.trim_suffix(b"\n"))) + "\n";
             queue.write_all(line.as_bytes())?;
         }
         Ok(bytes.len())

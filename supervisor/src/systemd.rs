@@ -10,7 +10,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use sd_notify::{NotifyState, notify};
 use std::{
     fs::File,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Stdio},
     time::Duration,
 };
@@ -60,7 +60,7 @@ fn known_scope_arguments(properties: &str) -> impl Iterator<Item = &'static str>
 fn scope_properties() -> String {
     let mut show = Command::new("systemctl");
     show.args(["show", "init.scope"]).args(OPTIONAL_SCOPE_ARGUMENTS.map(|(property, _)| format!("--property={property}")));
-    show.env_remove("NOTIFY_SOCKET").output().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+    show.env_remove("NOTIFY_SOCKET").output().map_or_default(|output| String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// Marks the mount on `dir` as a network file system, like the option `_netdev` of mount(8).
@@ -72,7 +72,7 @@ pub fn mark_as_network(dir: &Path) {
         return;
     }
     // `-f` changes only the table of mount(8), which systemd reads
-    let source = mounts::at(dir).ok().flatten().map_or_else(PathBuf::new, |mount| mount.source.into());
+    let source = mounts::at(dir).ok().flatten().map_or_default(|mount| mount.source);
     let mut command = Command::new("mount");
     command.args(["--no-canonicalize", "-i", "-f", "-t", "fuse.luna", "-o", "_netdev"]).arg(source).arg(dir);
     match luna_sys::priority::ordinary(|| command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()) {
@@ -146,7 +146,7 @@ fn summary(status: &Status) -> String {
     }
     let hosts = status.members.len();
     let hosts = if hosts == 1 { "1 host".into() } else { format!("{hosts} hosts") };
-    let free = status.space.as_ref().map_or(String::new(), |space| format!(", {} free", human(space.free_bytes)));
+    let free = status.space.as_ref().map_or_default(|space| format!(", {} free", human(space.free_bytes)));
     format!("{state}{why}, {hosts}{free}")
 }
 

@@ -9,6 +9,7 @@ pub mod bare_loop;
 pub mod buffers;
 pub mod clock;
 pub mod heap;
+pub mod interfaces;
 pub mod kernel;
 pub mod lane;
 pub mod loop_device;

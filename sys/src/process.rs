@@ -172,7 +172,7 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::{Child, Command};
 
-    const LONG: Duration = Duration::from_secs(60);
+    const LONG: Duration = Duration::from_mins(1);
 
     fn sleeper() -> io::Result<(Child, ProcDirectory)> {
         let child = Command::new("sleep").arg("600").spawn()?;

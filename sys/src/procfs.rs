@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 /// The text of a file. It is empty if the file cannot be read, as after its process has exited.
 pub fn read(path: impl AsRef<Path>) -> String {
-    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+    String::from_utf8_lossy_owned(std::fs::read(path).unwrap_or_default())
 }
 
 /// The value in the line `NAME: VALUE` of a file such as `status` or `fdinfo`.

@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn a_light_load_after_a_burst_uses_one_thread() {
         let workers = Workers::new("test", 8);
-        let wait_quiet = || workers.wait_quiet(Instant::now() + Duration::from_secs(60)).expect("the jobs end");
+        let wait_quiet = || workers.wait_quiet(Instant::now() + Duration::from_mins(1)).expect("the jobs end");
         let barrier = Arc::new(Barrier::new(8));
         for _ in 0..8 {
             let barrier = Arc::clone(&barrier);

@@ -30,6 +30,11 @@ def of_claim(name, namespace="shop"):
     return {"csi.storage.k8s.io/pvc/namespace": namespace, "csi.storage.k8s.io/pvc/name": name}
 
 
+def with_writers(parameters):
+    """Most tests need no pod, so they use a class with many writers. `writers=None` leaves the choice to the driver."""
+    return {key: value for key, value in {"writers": "many", **parameters}.items() if value is not None}
+
+
 class Driver:
     def __init__(self, host):
         self.host = host
@@ -52,7 +57,7 @@ class Driver:
         return decode(self.channel.unary_unary(f"/csi.v1.{method}")(request, timeout=timeout, **options))
 
     def create(self, name, size=16 * MIB, capability=BLOCK, source=None, limit=0, **parameters):
-        request = field(1, name) + field(2, field(1, size) + field(2, limit)) + field(3, capability) + field(4, parameters)
+        request = field(1, name) + field(2, field(1, size) + field(2, limit)) + field(3, capability) + field(4, with_writers(parameters))
         if source:
             request += field(6, field(1 if "@" in source else 2, field(1, source)))
         return decode(self.call("Controller/CreateVolume", request)[1][0])[2][0].decode()
@@ -79,7 +84,7 @@ class Driver:
         return self.host.dir / "pods" / name
 
     def publish(self, volume, name, capability=BLOCK, read_only=False, **context):
-        request = field(1, volume) + field(4, str(self.target(name))) + field(5, capability) + field(6, read_only) + field(8, context)
+        request = field(1, volume) + field(4, str(self.target(name))) + field(5, capability) + field(6, read_only) + field(8, with_writers(context))
         self.call("Node/NodePublishVolume", request)
         return self.target(name)
 

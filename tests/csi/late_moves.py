@@ -1,4 +1,4 @@
-"""An image moves after it has been used and copied, as those of 0.4.0 do. These tests are too slow for the gate of CI."""
+"""An image moves after it has been used and copied, as those that 0.4.0 has stored do. These tests are too slow for the gate of CI."""
 
 import json
 import os

@@ -25,6 +25,7 @@ class ClaimCase(ApiTest):
         self.repository = self.work / "backup"
         for directory in (self.store / "images", self.store / "shop", self.repository):
             directory.mkdir(parents=True)
+        run(LUNA, "backup", "init", self.repository)
 
     def set_quota(self, namespace, size):
         run(LUNA, "quota", self.store / namespace, "--size", size)

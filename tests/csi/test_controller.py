@@ -31,7 +31,8 @@ class ControllerTest(ClusterTest):
         self.assertIn("500 IOPS", run(LUNA, "limit", image))
         self.assertIn("(claim shop/database)", run(LUNA, "disks", self.second.mount))
         self.assertEqual(json.loads(run(LUNA, "disks", "--json", self.second.mount))["disks"][0]["claim"], "shop/database")
-        with subprocess.Popen([LUNA, "web", self.second.mount, "--listen", "127.0.0.1:8750"], stdout=subprocess.DEVNULL) as web:
+        command = [LUNA, "web", self.second.mount, "--listen", "127.0.0.1:8750", "--token-file", self.work / "token"]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as web:
             try:
                 wait_until("the dashboard finds the claim by its name", lambda: "Claim shop/database" in self.search_dashboard("database"))
             finally:
@@ -45,7 +46,9 @@ class ControllerTest(ClusterTest):
 
     def search_dashboard(self, text):
         try:
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:8750/images?search={text}") as page:
+            headers = {"Authorization": f"Bearer {(self.work / 'token').read_text().strip()}"}
+            request = urllib.request.Request(f"http://127.0.0.1:8750/images?search={text}", headers=headers)
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as page:
                 return page.read().decode()
         except OSError:
             return ""
@@ -94,6 +97,7 @@ class ControllerTest(ClusterTest):
         image = self.first.image(volume)
         run(LUNA, "snapshot", image, "--name", "manual")
         (self.work / "backups").mkdir()
+        run(LUNA, "backup", "init", self.work / "backups")
         run(LUNA, "protect", self.first.store, "--snapshots", "hourly=2", "--backup", self.work / "backups")
         run(LUNA, "protect", self.first.store, "--now")
         self.assertGreater(len(os.listdir(image.parent)), 2)

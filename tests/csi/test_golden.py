@@ -7,7 +7,7 @@ from pathlib import Path
 
 import api_server
 from driver import EXT4, MIB, block, of_claim
-from hosts import LUNA, get, run
+from hosts import LUNA, get, run, wait_until
 
 TESTS = Path(__file__).parent.parent
 RELEASES = sorted((TESTS / "golden/csi").iterdir())
@@ -27,6 +27,9 @@ class GoldenClaims:
     def assert_content(self, volume, text):
         self.assertEqual(get(self.other_driver.publish(volume, "pod")), text)
         self.other_driver.unpublish(volume, "pod")
+
+    def listed_images(self):
+        return json.loads(run(LUNA, "disks", "--json", self.first.mount))["disks"]
 
     def follow_pod(self, volume, snapshot):
         """A clone that no pod has used yet moves to the namespace of its first one, and must not escape the quota there."""
@@ -50,8 +53,9 @@ class GoldenClaims:
         # Release 0.4.0 has no such clone.
         if "in_transit" in self.claims:
             self.follow_pod(self.claims["in_transit"], snapshot)
-        listed = json.loads(run(LUNA, "disks", "--json", self.first.mount))["disks"]
-        self.assertEqual(sorted(image["claim"] for image in listed), ["shop/disk", "shop/files", "test/clone"])
+        # A host reports its open files only once a round, and the clone was open just before its deletion.
+        wait_until("no deleted image is in use", lambda: not any(image.get("deleted") for image in self.listed_images()))
+        self.assertEqual(sorted(image["claim"] for image in self.listed_images()), ["shop/disk", "shop/files", "test/clone"])
         restored = self.driver.create("pvc-restored", source=snapshot)
         self.assertEqual(self.driver.expand(disk, 32 * MIB), 32 * MIB)
         self.assert_content(disk, "after the snapshot")

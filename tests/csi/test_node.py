@@ -80,6 +80,14 @@ class NodeTest(ApiTest):
                 self.driver.publish("vms/imported", "writer", block(READ_ONLY_MANY), **new_pod("writer"))
             driver.unpublish("vms/imported", "reader")
 
+    def test_a_claim_has_one_writer_by_default(self):
+        volume = self.driver.create("default", writers=None)
+        self.assertNotIn("user.luna.shared", os.listxattr(self.first.image(volume)))
+        self.driver.publish(volume, "first", **{**new_pod("first"), "writers": None})
+        with self.assertRaisesRegex(Exception, "in use"):
+            self.other_driver.publish(volume, "second", **{**new_pod("second"), "writers": None})
+        self.driver.unpublish(volume, "first")
+
     def test_a_shared_device_grows_on_each_node(self):
         volume = self.driver.create("shared")
         drivers = (self.driver, self.other_driver)

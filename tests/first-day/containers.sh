@@ -11,7 +11,7 @@ host_seconds() { echo $SECONDS; }
 
 start_storage() {
     mkdir "$work/backup"
-    "$LUNA_BIN" serve "$work/lun" --create 32G --listen "$LAN.254:10809" --export vms >"$work/array.log" 2>&1 &
+    "$LUNA_BIN" serve "$work/lun" --create 32G --listen "$LAN.254:10809" --allow "$LAN.0/24" --export vms >"$work/array.log" 2>&1 &
     wait_until 60 "the NBD server listens" bash -c ": </dev/tcp/$LAN.254/10809"
 }
 

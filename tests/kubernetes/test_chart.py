@@ -94,14 +94,9 @@ class Chart(unittest.TestCase):
             self.assertEqual(profile["cloneStrategy"], "csi-clone")
             self.assertEqual(profile["claimPropertySets"][0], {"accessModes": ["ReadWriteMany"], "volumeMode": "Block"})
 
-    def test_the_values_of_0_4_are_enough(self):
-        def arguments_of_job(strategy):
-            missing = "--set=storageClass.createShared=null,storageProfile.extraClasses=null"
-            job = submit(missing, f"--set=storageProfile.enabled=true,storageProfile.cloneStrategy={strategy}")["Job"]
-            return " ".join(job["spec"]["template"]["spec"]["containers"][0]["args"])
-
-        self.assertRegex(arguments_of_job("null"), r"io other --type=merge --patch spec:\s+cloneStrategy: csi-clone")
-        self.assertIn("cloneStrategy: copy", arguments_of_job("copy"))
+    def test_the_job_sets_the_chosen_clone_strategy(self):
+        job = submit("--set=storageProfile.enabled=true,storageProfile.cloneStrategy=copy")["Job"]
+        self.assertIn("cloneStrategy: copy", " ".join(job["spec"]["template"]["spec"]["containers"][0]["args"]))
 
     def test_the_node_plugin_may_only_get_pods(self):
         def rights(account):

@@ -26,6 +26,7 @@ class KubeVirt(ClaimTest):
         last_record = claim.last_record()
         repository = WORK / "backup"
         repository.mkdir()
+        NODE1.run("luna", "backup", "init", repository)
         directory = f"{MOUNT}/kubernetes/{NAMESPACE}"
         for options in (["--backup", repository], ["--run"]):
             NODE1.run("luna", "protect", directory, *options)

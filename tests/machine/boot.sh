@@ -19,14 +19,10 @@ sed "s|^LABEL=vms|/shared/vms.lun|" /shared/fstab >>/etc/fstab
 mkdir -p $units/luna@spare.service.d
 printf '[Service]\nEnvironment=LUN=/shared/spare.lun\n' >$units/luna@spare.service.d/lun.conf
 
-# The sender is started below, and must have stopped when the volumes are unmounted. Its options have the quoting that the manual shows for --via.
-mkdir -p /etc/luna $units/luna-send@disk.service.d
-cat >/etc/luna/send-disk.conf <<'END'
-IMAGES=/srv/vms/disk
-OPTIONS="--dir /srv/vms/replica/disk --to /srv/spare/replica/disk --via 'cat | luna receive'"
-END
+# The sender is started below, and must have stopped when the volumes are unmounted.
+mkdir -p /etc/luna $units/luna-protect.service.d
 # the delay would let an unmount that does not wait go first
-cat >$units/luna-send@disk.service.d/event.conf <<'END'
+cat >$units/luna-protect.service.d/event.conf <<'END'
 [Service]
 ExecStop=/bin/sleep 1.5
 ExecStopPost=/bin/sh -c 'echo "sender stop, $$SERVICE_RESULT, $$(systemctl is-active srv-vms.mount)" >/shared/sender'
@@ -82,9 +78,10 @@ systemctl show -p StatusText luna@spare.service
 systemctl --no-pager --no-legend --state=failed list-units
 systemd-analyze verify /run/systemd/generator/srv-vms.mount luna@spare.service multipathd.service libvirt-guests.service \
     luna-snapshot@vms.service luna-snapshot@vms.timer && echo verified
-systemctl start luna-send@disk.service
-for _ in {1..300}; do luna restore --list --json /srv/spare/replica/disk 2>/dev/null | grep -q '"path"' && echo replicated && break; sleep 0.1; done
-systemd-analyze verify luna-send@disk.service && echo "sender verified"
+luna protect /srv/vms/images --replicate /srv/spare/replica --via 'luna receive'
+systemctl start luna-protect.service
+for _ in {1..300}; do luna replica list --json /srv/spare/replica 2>/dev/null | grep -q '"path"' && echo replicated && break; sleep 0.1; done
+systemd-analyze verify luna-protect.service && echo "sender verified"
 systemd-cgls --no-pager
 journalctl --sync
 systemctl start --no-block --job-mode=replace-irreversibly poweroff.target

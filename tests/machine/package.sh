@@ -8,6 +8,7 @@ cp /shared/repo/luna.sources /etc/apt/sources.list.d/
 export DEBIAN_FRONTEND=noninteractive
 apt-get -q update
 for old in $(dpkg-query -W -f '${Package} ' luna 2>/dev/null); do dpkg --purge "$old"; done
+rm -rf /etc/luna
 find /changes ! -type d | sort >/tmp/before
 
 echo "== install"
@@ -33,7 +34,10 @@ echo "== upgrade under a running mount"
 daemon=$(pidof luna)
 exec 3<>/srv/vms/disk
 echo before >&3
-apt-get -q -y install luna
+echo IMAGES=/srv/vms/disk >/etc/luna/send-disk.conf
+said=$(apt-get -q -y install luna 2>&1) || fail "the upgrade has failed: $said"
+[[ $said = *'luna-send@disk '*'--replicate'* ]] || fail "the upgrade does not warn of luna-send@: $said"
+rm /etc/luna/send-disk.conf
 [ "$(dpkg-query -W -f '${Version}' luna)" = 1-2 ] || fail "not upgraded"
 [ "$(pidof luna)" = "$daemon" ] || fail "the upgrade has touched the daemon"
 echo after >&3

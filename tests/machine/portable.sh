@@ -5,6 +5,7 @@ set -euo pipefail
 runs_demo=${1:-}
 fail() { echo "FAILED: $*" >&2; exit 1; }
 dpkg --purge luna 2>/dev/null
+rm -rf /etc/luna
 cd /shared/dist
 sha256sum --check SHA256SUMS
 archive=$(realpath luna-*.tar.gz)
@@ -25,7 +26,7 @@ use_and_upgrade() {
     /usr/libexec/luna/stop-vms --version
     truncate -s 4G lun
     luna serve lun --listen 127.0.0.1:10809 --export vms >serve.log 2>&1 &
-    local server=$! host daemons
+    local server=$! host daemons said
     until (: </dev/tcp/127.0.0.1/10809) 2>/dev/null; do kill -0 $server && sleep 0.1; done
     mkfs -t luna --label vms --yes --slots 4 nbd://localhost/vms
     for host in a b; do
@@ -36,7 +37,10 @@ use_and_upgrade() {
     echo before >&3
     daemons=$(pidof luna mount.luna)
     systemctl --quiet disable luna-ha.service
-    "$@"
+    echo IMAGES=/srv/a/disk >/etc/luna/send-disk.conf
+    said=$("$@" 2>&1) || fail "the upgrade has failed: $said"
+    [[ $said = *'luna-send@disk '*'--replicate'* ]] || fail "the upgrade does not warn of luna-send@: $said"
+    rm /etc/luna/send-disk.conf
     [ "$(pidof luna mount.luna)" = "$daemons" ] || fail "the upgrade has touched the daemons"
     [ -z "$(find /etc/systemd -name 'luna*')" ] || fail "the upgrade has enabled a service that was disabled"
     luna restart /srv/a
@@ -57,36 +61,6 @@ check_removed() {
     left=$(find /changes ! -type d -o -name '*luna*' | sort | comm -13 before - | grep -vE '^/changes/(var|root/\.rpmdb)/' || true)
     for file in $left; do [ -c "$file" ] || fail "left after the removal: $left"; done
     hash -r
-}
-
-# Installs the same files as the installers of the earlier releases. `make install` wrote no list and no copy of the installer.
-install_in_usr_local() {
-    local name list=/usr/local/share/luna/installed-files
-    "$unpacked/integrations/install.sh" "$unpacked/luna" /usr/local
-    for name in {mkfs,fsck,mount,mount.fuse,umount.fuse}.luna; do ln -sf /usr/local/sbin/luna "/sbin/$name"; done
-    systemctl --quiet enable luna-ha.service
-    [ "$1" = archive ] || return 0
-    install -D /bin/false /usr/local/share/luna/install.sh
-    install -d /usr/libexec/luna
-    ln -s /usr/local/sbin/luna /usr/libexec/luna/stop-vms
-    touch /usr/local/share/doc/luna/obsolete
-    {
-        find /usr/local -path '*luna*' ! -type d ! -name installed-files
-        printf '%s\n' /sbin/*.luna /usr/libexec/luna/stop-vms /etc/libvirt/hooks/qemu.d/luna /etc/ufw/applications.d/luna /etc/firewalld/services/luna.xml
-    } >$list
-}
-
-# check_moved_to_usr UNIT...: these units are enabled, and /usr/local has only links that work.
-check_moved_to_usr() {
-    local unit left
-    left=$(find /usr/local -path '*luna*' \( -type f -o -xtype l -o -empty \))
-    [ -z "$left" ] || fail "left in /usr/local: $left"
-    /usr/local/sbin/luna --version
-    /usr/local/libexec/luna/stop-vms --version
-    [ "$(realpath /sbin/mount.luna)" = /usr/sbin/luna ] || fail "mount(8) does not find the new program"
-    for unit; do
-        [[ $(find /etc/systemd -name "$unit" -xtype f -printf %l) =~ ^(/usr)?/lib/systemd/system/luna ]] || fail "$unit is not enabled with its new file"
-    done
 }
 
 echo "== the archive"
@@ -111,26 +85,25 @@ if rpm --install --nodeps "$package"; then fail "the RPM was installed over the 
 /usr/share/luna/install.sh --uninstall
 check_removed
 
-echo "== the upgrade of an archive in /usr/local"
-install_in_usr_local archive
-if rpm --install --nodeps "$package"; then fail "the RPM was installed beside the archive"; fi
-runs_demo='' use_and_upgrade "$installer"
-# The second upgrade must keep the links.
+echo "== an installation in /usr/local"
+install -D /bin/true /usr/local/sbin/luna
+if "$installer" || [ -e /usr/sbin/luna ]; then fail "the archive was installed beside it"; fi
+# Release 0.7.0 has replaced the program by a link, and listed that.
+ln -sf /usr/sbin/luna /usr/local/sbin/luna
 "$installer"
-check_moved_to_usr luna-ha.service
-/usr/local/share/luna/install.sh --uninstall
+echo /usr/local/sbin/luna >>/usr/share/luna/installed-files
+"$installer"
+/usr/local/sbin/luna --version || fail "the upgrade has removed a link that fstab may name"
+/usr/share/luna/install.sh --uninstall
 check_removed
 
-echo "== the upgrade of 'make install' in /usr/local"
-install_in_usr_local make
-systemctl --quiet enable luna-protect.service luna-snapshot@daily.timer
+echo "== 'make install'"
 # The installer is where it is in the source tree.
 install -D "$installer" "$unpacked/integrations/portable/installer.sh"
 install /bin/true "$unpacked/integrations/licences.sh"
 make_install=("$unpacked/integrations/portable/installer.sh" --binary "$unpacked/luna")
 "${make_install[@]}"
-check_moved_to_usr luna-ha.service luna-protect.service luna-snapshot@daily.timer
-systemctl --quiet disable luna-protect.service luna-snapshot@daily.timer
+/usr/sbin/luna --version
 /usr/share/luna/install.sh --uninstall
 check_removed
 
@@ -147,20 +120,14 @@ use_and_upgrade rpm --upgrade --replacepkgs --nodeps "$package"
 rpm --erase luna
 check_removed
 
-# check_removal_below_package INSTALLATION...
-check_removal_below_package() {
-    "$@"
-    dpkg --force-confnew --install /shared/deb/luna_*.deb
-    if "$installer"; then fail "the archive was upgraded over the package"; fi
-    "$installer" --uninstall
-    [ -z "$(dpkg --verify luna)" ] || fail "files of the package are missing: $(dpkg --verify luna)"
-    [ -e /etc/systemd/system/multi-user.target.wants/luna-ha.service ] || fail "luna-ha.service is no longer enabled"
-    systemctl --quiet disable luna-ha.service
-    dpkg --purge luna
-    check_removed
-}
-
 echo "== the removal of the archive below a package"
-check_removal_below_package "$installer"
-check_removal_below_package install_in_usr_local archive
+"$installer"
+dpkg --force-confnew --install /shared/deb/luna_*.deb
+if "$installer"; then fail "the archive was upgraded over the package"; fi
+"$installer" --uninstall
+[ -z "$(dpkg --verify luna)" ] || fail "files of the package are missing: $(dpkg --verify luna)"
+[ -e /etc/systemd/system/multi-user.target.wants/luna-ha.service ] || fail "luna-ha.service is no longer enabled"
+systemctl --quiet disable luna-ha.service
+dpkg --purge luna
+check_removed
 echo "== all is well"

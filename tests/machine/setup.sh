@@ -44,7 +44,7 @@ echo after >&5
 exec 5>&-
 [ "$(xargs <"$dir/log")" = "before after" ]
 luna status "$dir" --json >/shared/out
-json "r['on_evict'] and r['discard'] and r['resume']['is_automatic']"
+json "r['on_evict'] and not r['discard'] and r['resume']['is_automatic']"
 luna setup "/shared/a 1.lun" "$dir" >/shared/out
 grep -qx "Nothing to change." /shared/out
 grep -qE "^Linux [^ ]+ (can|cannot) resume" /shared/out

@@ -52,7 +52,8 @@ impl Attached {
         static COUNT: AtomicUsize = AtomicUsize::new(0);
         // One attachment in four lets only reads bypass the daemon.
         let mode = if COUNT.fetch_add(1, Ordering::Relaxed) % 4 == 1 { "--" } else { "--bypass-writes" };
-        let device = PathBuf::from(luna(&["attach".as_ref(), mode.as_ref(), file.as_os_str()])?.ok("attach")?.out.trim());
+        let device =
+            PathBuf::from(luna(&["attach".as_ref(), "--lock=none".as_ref(), mode.as_ref(), file.as_os_str()])?.ok("attach")?.out.trim());
         let number = fs::metadata(&device).with_context(|| format!("no device {}", device.display()))?.rdev();
         let top = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)));
         let mut attached = Self { file: file.to_owned(), device, slow: loop_below(&top), top, seen: [0; 2] };

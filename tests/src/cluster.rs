@@ -25,7 +25,7 @@ use std::{
 };
 
 /// Default time limit of a cluster. A system call that hangs in a mount can only be ended by killing its daemon.
-const TIME_LIMIT: Duration = Duration::from_secs(300);
+const TIME_LIMIT: Duration = Duration::from_mins(5);
 
 /// Settings of a cluster.
 #[derive(Clone, Debug)]
@@ -40,8 +40,8 @@ pub struct Setup {
     pub hosts: usize,
     /// `--slots` of mkfs.
     pub slots: u32,
-    /// `--compatible` of mkfs.
-    pub is_compatible: bool,
+    /// The volume retains deleted images, as it does by default. Otherwise a deletion frees its space at once, which many tests measure.
+    pub has_undelete: bool,
     /// `-o` of every mount.
     pub options: &'static str,
     /// Network namespaces by host; empty: none.
@@ -66,7 +66,7 @@ impl Default for Setup {
             kind: Kind::Luna,
             hosts: 3,
             slots: 8,
-            is_compatible: false,
+            has_undelete: false,
             options: "",
             namespaces: Vec::new(),
             time_limit: TIME_LIMIT,
@@ -138,7 +138,7 @@ impl Drop for Rescue {
 
 /// Kills all daemons, also stopped ones.
 fn kill_all(pids: &Mutex<BTreeMap<usize, i32>>) {
-    for pid in pids.lock().map(|p| p.values().copied().collect::<Vec<_>>()).unwrap_or_default() {
+    for pid in pids.lock().map_or_default(|p| p.values().copied().collect::<Vec<_>>()) {
         kill_stopped(pid);
     }
 }
@@ -267,8 +267,11 @@ impl Cluster {
     /// Creates the volume.
     pub fn mkfs(&self) -> Result {
         let slots = self.setup.slots.to_string();
-        let options: &[&str] = if self.setup.is_compatible { &["--compatible"] } else { &[] };
-        luna(&[&["mkfs", &self.lun(), "--slots", &slots, "--label", "test", "--yes"], options].concat())?.ok("mkfs").map(drop)
+        let options: &[&str] = if self.setup.has_undelete { &[] } else { &["--undelete", "off"] };
+        // These LUNs cannot report their holes, so the search for data would read gigabytes.
+        let is_opaque = !self.setup.devices.is_empty() || self.setup.kind.cannot_fence() || self.setup.kind == Kind::StorageDaemon;
+        let force: &[&str] = if is_opaque { &["--force"] } else { &[] };
+        luna(&[&["mkfs", &self.lun(), "--slots", &slots, "--label", "test", "--yes"], options, force].concat())?.ok("mkfs").map(drop)
     }
 
     /// Adds a host that is not mounted. Returns its number.
@@ -305,6 +308,9 @@ impl Cluster {
         command.arg("--log").arg(self.dir.join(format!("{}.log", host.name)));
         if self.setup.kind == Kind::StorageDaemon {
             command.arg("-o").arg(format!("fence_qmp={}", qmp_socket(&self.dir.join("lun.sock")).display()));
+        }
+        if self.setup.kind.cannot_fence() && !self.setup.options.contains("fence") {
+            command.args(["-o", "fence=lease"]);
         }
         if self.setup.has_tiny_cache && n == 1 {
             command.env("LUNA_TINY_CACHES", "1");
@@ -397,7 +403,7 @@ impl Cluster {
         let unmounted = luna(&["umount", &dir])?;
         if unmounted.code == 1 && unmounted.err.contains("still mounted in the mount namespace") {
             // Another test has started a container, and that has a copy of all mounts.
-            crate::wait_until("the copy of the mount is gone", Duration::from_secs(60), || daemons(&dir).is_empty())?;
+            crate::wait_until("the copy of the mount is gone", Duration::from_mins(1), || daemons(&dir).is_empty())?;
         } else {
             unmounted.ok("umount")?;
         }
@@ -464,9 +470,9 @@ pub(crate) fn ask_status_of(dir: &Path) -> Result<Reply<Status>> {
 }
 
 /// Connects to the control socket of the mount at `dir`.
-pub(crate) fn connect_to(dir: &Path, timeout: Duration) -> Result<UnixStream> {
-    let name = dir.display().to_string().trim_matches('/').replace('/', "-");
-    let stream = UnixStream::connect(format!("/run/luna/{name}.sock"))?;
+pub fn connect_to(dir: &Path, timeout: Duration) -> Result<UnixStream> {
+    let mount = luna_client::mounts::at(dir)?.with_context(|| format!("{} is not mounted", dir.display()))?;
+    let stream = UnixStream::connect(luna_control::names::socket_path(&mount.device))?;
     stream.set_read_timeout(Some(timeout))?;
     Ok(stream)
 }
@@ -482,7 +488,7 @@ fn daemons(dir: &str) -> Vec<i32> {
     entries.filter_map(|e| of(e.file_name().to_string_lossy().parse().ok()?)).collect()
 }
 
-/// Whether the guard process of this daemon runs. Daemons of an earlier release, which some tests mount, end before their guards.
+/// Whether the guard process of this daemon runs.
 fn has_guard(daemon: i32) -> bool {
     let is_it = |process: fs::DirEntry| {
         let line = fs::read(process.path().join("cmdline")).unwrap_or_default();

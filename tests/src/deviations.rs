@@ -69,7 +69,7 @@ pub const ALL: &[Deviation] = &[
     row(Suite::StressNg, "getdent", "walks every mount on the host, like fanotify; other stressors list directories of the mount"),
     row(Suite::StressNg, "io", "sync(2) waits for every mount on the host, like fanotify; iomix and sync-file sync files of the mount"),
     row(Suite::StressNg, "verity", "FS_IOC_ENABLE_VERITY is not supported"),
-    row(Suite::Locks, "flock beside fcntl: *", "both share one space, as on NFS and on hosts of earlier releases"),
+    row(Suite::Locks, "flock beside fcntl: *", "both share one space, as on NFS"),
     row(
         Suite::Coherence,
         "zero range × SEEK_HOLE",

@@ -11,13 +11,15 @@ use fuser::{
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
-const TTL: Duration = Duration::from_secs(3600);
+const TTL: Duration = Duration::from_hours(1);
 const ROOT: u64 = 1;
 const DISK: u64 = 2;
+const BAD_AREA_BYTES: u64 = 4 << 20;
 const TAG_PREFIX: &[u8] = b"REFUSE-";
 
 /// Text by which the device recognizes a write. `id` must be a letter.
@@ -32,6 +34,8 @@ pub enum Victims {
     FirstTagged,
     /// All writes that contain a [`tag`].
     Tagged,
+    /// The first write that contains a [`tag`], and from then on all writes within 4 MiB after its start, as with a damaged area of a disk.
+    AreaOfFirstTagged,
     /// All writes, including heartbeats.
     All,
 }
@@ -40,16 +44,23 @@ pub enum Victims {
 struct Faults {
     current: Option<(Victims, i32)>,
     refused_tags: BTreeSet<u8>,
+    bad_area: Option<Range<u64>>,
 }
 
 impl Faults {
-    fn errno_for(&mut self, data: &[u8]) -> Option<i32> {
+    fn errno_for(&mut self, offset: u64, data: &[u8]) -> Option<i32> {
         let (victims, errno) = self.current?;
         let tags: BTreeSet<u8> =
             data.windows(TAG_PREFIX.len() + 1).filter_map(|text| text.strip_prefix(TAG_PREFIX)).map(|id| id[0]).collect();
         let is_refused = match victims {
             Victims::FirstTagged => !tags.is_subset(&self.refused_tags),
             Victims::Tagged => !tags.is_empty(),
+            Victims::AreaOfFirstTagged => {
+                if !tags.is_empty() {
+                    self.bad_area.get_or_insert(offset..offset + BAD_AREA_BYTES);
+                }
+                self.bad_area.as_ref().is_some_and(|area| offset < area.end && offset + data.len() as u64 > area.start)
+            }
             Victims::All => true,
         };
         self.refused_tags.extend(tags);
@@ -126,7 +137,7 @@ impl Filesystem for Array {
         _owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        if let Some(errno) = lock(&self.faults).errno_for(data) {
+        if let Some(errno) = lock(&self.faults).errno_for(offset, data) {
             return reply.error(Errno::from_i32(errno));
         }
         match self.store.write_all_at(data, offset) {
@@ -169,7 +180,7 @@ impl FailingDevice {
 
     /// From now on, these writes fail with `errno`.
     pub fn fail(&self, victims: Victims, errno: i32) {
-        *lock(&self.faults) = Faults { current: Some((victims, errno)), refused_tags: BTreeSet::new() };
+        *lock(&self.faults) = Faults { current: Some((victims, errno)), ..Faults::default() };
     }
 
     /// Ends the fault.

@@ -13,7 +13,7 @@ use std::time::Duration;
 const INTEGRATIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../integrations");
 /// What a host still has after a reboot.
 const PERSISTENT: [&str; 6] = ["etc/libvirt", "var/lib/luna", "var/lib/libvirt", "var/cache/libvirt", "var/log/libvirt", "usr/local/share"];
-const MAX_WAIT: Duration = Duration::from_secs(240);
+const MAX_WAIT: Duration = Duration::from_mins(4);
 
 /// How a [`Site`] is set up.
 #[derive(Clone, Copy, Debug)]
@@ -107,7 +107,7 @@ impl Site {
         let lun = self.lun(index);
         let address = lun.split('/').nth(2).context("an address")?;
         let script = format!(
-            "setsid -f luna serve {name}.img --listen {address} --export lun >>{name}.log 2>&1
+            "setsid -f luna serve {name}.img --listen {address} --allow 10.77.0.0/24 --export lun >>{name}.log 2>&1
              until ss -Hltn | grep -q {address}; do sleep 0.1; done"
         );
         self.sh(self.layout.hosts, &script).map(drop)

@@ -10,6 +10,7 @@
 mod cluster;
 mod proc;
 mod server;
+mod wreck;
 
 pub mod aging;
 pub mod attached;
@@ -39,9 +40,10 @@ pub mod threads;
 pub mod vmfs;
 pub mod write_protection;
 
-pub use cluster::{Cluster, Host, Rescue, Setup};
+pub use cluster::{Cluster, Host, Rescue, Setup, connect_to};
 pub use proc::{Output, have, parent_of, run, run_in, run_long, tool, wait_until};
 pub use server::{Kind, Server};
+pub use wreck::wreck;
 
 use std::{path::PathBuf, sync::OnceLock};
 

@@ -146,7 +146,7 @@ impl Machines {
         fs::write(group.join("cgroup.procs"), machine.init.to_string())?;
         fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts/systemd.sh"), machine.path("/tmp/systemd.sh"))?;
         kill_process(Pid::from_raw(machine.init).context("the machine has not started")?, Signal::USR1)?;
-        wait_until("systemd has booted", Duration::from_secs(120), || {
+        wait_until("systemd has booted", Duration::from_mins(2), || {
             machine.sh("systemctl is-active basic.target").is_ok_and(|state| state.out == "active\n")
         })
     }
@@ -206,7 +206,7 @@ impl Machine {
     /// Kills all its processes together. Its root file system is lost with them.
     pub fn power_off(&self) -> Result {
         kill_process(Pid::from_raw(self.init).context("the machine has not started")?, Signal::KILL)?;
-        wait_until("the end of the machine", Duration::from_secs(60), || !self.is_running())
+        wait_until("the end of the machine", Duration::from_mins(1), || !self.is_running())
     }
 
     /// Whether it has not been powered off.
@@ -232,7 +232,7 @@ impl Machine {
     /// The end of the log files below `/var/log` and `/run/luna`, for errors.
     pub fn logs(&self) -> String {
         let tail = "shopt -s nullglob globstar; tail -v -n 15 /run/luna/*.log /var/log/libvirt{d.log,/**/*.log} 2>/dev/null || true";
-        self.sh(tail).map(|o| o.out).unwrap_or_default()
+        self.sh(tail).map_or_default(|o| o.out)
     }
 }
 

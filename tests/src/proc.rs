@@ -13,7 +13,7 @@ use std::{
 };
 
 /// Time limit of one program.
-const LIMIT: Duration = Duration::from_secs(300);
+const LIMIT: Duration = Duration::from_mins(5);
 
 /// Result of a program.
 #[derive(Debug)]
@@ -111,7 +111,7 @@ fn text(file: &mut File) -> Result<String> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(0))?;
     file.read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(String::from_utf8_lossy_owned(bytes))
 }
 
 /// A memory figure of a process, such as `VmRSS`, from `/proc/PID/status`. `None`: the process has exited.

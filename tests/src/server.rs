@@ -34,6 +34,13 @@ pub enum Kind {
     StorageDaemon,
 }
 
+impl Kind {
+    /// Whether a mount needs the option `fence=lease`, or another fencing method.
+    pub(crate) fn cannot_fence(self) -> bool {
+        matches!(self, Self::QemuNbd | Self::Nbdkit | Self::NbdkitSingle | Self::NbdkitNoWrites)
+    }
+}
+
 /// Path of the QMP socket of a `qemu-storage-daemon`.
 pub(crate) fn qmp_socket(socket: &Path) -> PathBuf {
     socket.with_extension("qmp")
@@ -161,7 +168,7 @@ impl Server {
     /// Sends a control command ([`Kind::LunaVolatile`]). It must succeed. Returns the reply.
     pub fn control(&self, order: &str) -> Result<String> {
         let mut stream = UnixStream::connect(self.socket.with_extension("control"))?;
-        stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+        stream.set_read_timeout(Some(Duration::from_mins(1)))?;
         stream.write_all(format!("{order}\n").as_bytes())?;
         let mut said = String::new();
         BufReader::new(stream).read_line(&mut said)?;

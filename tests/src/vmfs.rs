@@ -128,7 +128,7 @@ pub fn write_web(image: &Path, raw: &Path) -> Result {
     put_machine(&mut store, "web", raw)?;
     let off = store.luns[0].clone();
     off.save(image)?;
-    let line = |(at, bytes): &(u64, Vec<u8>)| format!("{at} {}\n", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+    let line = |(at, bytes): &(u64, Vec<u8>)| format!("{at} {}\n", hex::encode(bytes));
     let save =
         |ending: &str, changes: &[_]| fs::write(format!("{}.{ending}", image.display()), changes.iter().map(line).collect::<String>());
     start(&mut store, "web/web");

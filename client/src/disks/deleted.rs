@@ -174,7 +174,7 @@ mod tests {
         let device = format!("{}:{}", rustix::fs::major(meta.dev()), rustix::fs::minor(meta.dev()));
         let found = openers(&device, &[meta.ino()].into());
         // the device of some file systems, such as btrfs, is another one than that of their mount
-        let mounts = String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").expect("readable")).into_owned();
+        let mounts = String::from_utf8_lossy_owned(std::fs::read("/proc/self/mountinfo").expect("readable"));
         if mounts.lines().any(|line| line.split(' ').nth(2) == Some(&device)) {
             assert!(found.iter().any(|(inode, opener)| *inode == meta.ino() && opener.pid == std::process::id()), "{found:?}");
         }

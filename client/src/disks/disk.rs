@@ -25,7 +25,7 @@ pub struct Disk {
     pub snapshots: u64,
     /// The sum of their exclusive space.
     pub snapshots_exclusive: Option<u64>,
-    /// Space that becomes free if all of them are deleted. With the daemon of an earlier release, it is only that sum.
+    /// Space that becomes free if all of them are deleted.
     pub snapshots_reclaimable: Option<u64>,
     /// Hosts that write it, or have it open for writing and wrote it before.
     pub writers: Vec<String>,

@@ -15,7 +15,6 @@ pub use snapshots::Snapshot;
 pub use space::{STILL_FREEING, SpaceReader, human_or_unknown};
 
 use crate::concurrent;
-use crate::earlier_daemons::DaemonTooOld;
 use crate::images::{Entry, Policy};
 use crate::mounts;
 use crate::snapshots::attribute::UnknownAttribute;
@@ -193,7 +192,7 @@ fn describe(root: &Path, policy: Policy, entry: &Entry) -> Result<Option<Box<Dis
         size: metadata.len(),
         used: metadata.blocks() * 512,
         ctime_ms: metadata.ctime().saturating_mul(1000).saturating_add(metadata.ctime_nsec() / 1_000_000),
-        // The daemon of an early release cannot tell.
+        // The file may have been deleted meanwhile.
         is_snapshot: entry.is_snapshot().unwrap_or_else(|_| entry.is_named_like_snapshot()),
         ..Disk::default()
     })))
@@ -222,12 +221,7 @@ fn take_snapshots(files: &mut Files) -> BTreeMap<PathBuf, Files> {
 
 /// [`reclaimable_bytes`] for a listing. `one_by_one` is the sum of the exclusive space of the snapshots, if that is known.
 pub fn freed_together(spaces: &SpaceReader, snapshots: &[PathBuf], remaining: &[PathBuf], one_by_one: Option<u64>) -> Option<u64> {
-    match reclaimable_bytes(spaces, snapshots, remaining) {
-        Ok(together) => Some(together.max(one_by_one.unwrap_or(0))),
-        // It can only count one snapshot at a time.
-        Err(error) if error.is::<DaemonTooOld>() => snapshots.iter().map(|file| Some(spaces.read(file).ok()??.exclusive)).sum(),
-        Err(_) => None,
-    }
+    reclaimable_bytes(spaces, snapshots, remaining).ok().map(|together| together.max(one_by_one.unwrap_or(0)))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Invariant: what cannot be determined is left out, so the result for files at rest is not too high.
 
 use super::space::SpaceReader;
-use crate::snapshots::attribute::read_recent;
+use crate::snapshots::attribute::read;
 use anyhow::{Context, Result};
 use luna_format::BLOCK_U64;
 use rustix::io::Errno;
@@ -56,7 +56,7 @@ struct Counts {
 
 impl<'a> Route<'a> {
     fn to_file(spaces: &'a SpaceReader, file: &'a Path) -> Self {
-        Self { spaces, read: &read_recent, file, ancestors: 0, last_step: "self" }
+        Self { spaces, read: &read, file, ancestors: 0, last_step: "self" }
     }
 
     fn ask<T: DeserializeOwned>(self, question: &str) -> Result<T> {
@@ -119,7 +119,7 @@ type Versions<'a> = BTreeMap<u64, Version<'a>>;
 /// The bytes that deleting all `files` frees. `remaining` are relatives that stay, such as their image. They are needed only where a
 /// snapshot loses several children and keeps one.
 pub fn reclaimable_bytes(spaces: &SpaceReader, files: &[PathBuf], remaining: &[PathBuf]) -> Result<u64> {
-    count_with_restarts(spaces, &read_recent, files, remaining)
+    count_with_restarts(spaces, &read, files, remaining)
 }
 
 fn count_with_restarts(spaces: &SpaceReader, read: ReadAttribute<'_>, files: &[PathBuf], remaining: &[PathBuf]) -> Result<u64> {

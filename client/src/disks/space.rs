@@ -57,9 +57,7 @@ impl SpaceReader {
                 Some(Errno::AGAIN) if self.first_wait.get_or_init(Instant::now).elapsed() < self.patience => {
                     std::thread::sleep(POLL_INTERVAL)
                 }
-                // The daemon may be of an earlier release.
-                Some(Errno::INVAL) | None => return read(&format!("{SPACE}{suffix}")),
-                Some(_) => return Err(error),
+                _ => return Err(error),
             }
         }
     }

@@ -54,6 +54,8 @@ pub enum Cause {
         /// Why it cannot be copied.
         error: String,
     },
+    /// The file lacks data whose write had succeeded.
+    LostWrites(PathBuf),
     /// Reading an image has failed with this error.
     Unreadable(String),
     /// The host of the guest has failed to save its firmware state, with this error.
@@ -83,6 +85,7 @@ impl fmt::Display for Defect {
             Cause::FileAbsent { guest, path } => write!(f, "{}, which guest {} needs, does not exist", escaped(path), escaped(guest)),
             Cause::SpecialFile(path) => write!(f, "{} is a symbolic link or a device, not an image of this directory", escaped(path)),
             Cause::BrokenReference { image, needed, error } => write!(f, "{} needs {}: {error}", escaped(image), escaped(needed)),
+            Cause::LostWrites(path) => f.write_str(&super::lost_writes::describe(path)),
             Cause::Unreadable(error) | Cause::Unsaved(error) => f.write_str(error),
         }
     }

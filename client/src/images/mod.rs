@@ -11,6 +11,7 @@ mod backing;
 pub mod defect;
 mod entry;
 pub mod links;
+pub mod lost_writes;
 mod policy;
 mod references;
 pub mod restore_marks;

@@ -117,7 +117,7 @@ pub fn references_in(head: &[u8], format: Format) -> Vec<Reference> {
 fn parse(head: &[u8], format: Format, backing_file: Option<PathBuf>) -> Vec<Reference> {
     match format {
         Format::Raw => Vec::new(),
-        Format::Vmdk => vmdk_descriptor(head).map_or_else(Vec::new, vmdk_files),
+        Format::Vmdk => vmdk_descriptor(head).map_or_default(vmdk_files),
         Format::Qcow2 => {
             let format = qcow2_extension(head, EXTENSION_BACKING_FORMAT).map(|name| Format::named(&String::from_utf8_lossy(name)));
             let backing = backing_file.map(|name| Reference { name, format, is_written: false });

@@ -117,7 +117,7 @@ pub struct Coverage {
     pub filling: Filling,
     /// See [`VmFiles::outline`](crate::images::vm::VmFiles::outline).
     pub outline: Option<String>,
-    /// The name that the VM had as a Kubernetes claim. Releases before 0.5.0 do not record it.
+    /// The name that the VM had as a Kubernetes claim. The records that releases before 0.5.0 have stored lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub claim: Option<String>,
     /// See [`VmFiles::is_vacated`](crate::images::vm::VmFiles::is_vacated).
@@ -288,7 +288,7 @@ mod tests {
             assert_eq!(record.troubles(25 * HOUR_MS), [Trouble::Late(JobKind::Backup, None)]);
             record.succeed(Coverage::default(), 0);
             assert_eq!(record.troubles(last_good_hour * HOUR_MS), []);
-            assert!(matches!(record.troubles((last_good_hour + 1) * HOUR_MS)[..], [Trouble::Late(..)]));
+            std::assert_matches!(record.troubles((last_good_hour + 1) * HOUR_MS)[..], [Trouble::Late(..)]);
             assert_eq!(record.troubles(-HOUR_MS), [Trouble::WrongClock(JobKind::Backup)]);
         }
     }

@@ -59,7 +59,7 @@ impl Drop for StoreLock {
 
 fn require_trusted(metadata: &Metadata) -> io::Result<()> {
     let is_trusted = metadata.uid() == 0 && metadata.mode() & 0o022 == 0;
-    if is_trusted { Ok(()) } else { Err(io::Error::other("it must belong to root, and be writable only by root")) }
+    is_trusted.ok_or(io::Error::other("it must belong to root, and be writable only by root"))
 }
 
 fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -102,7 +102,7 @@ impl JobStore {
 
     /// A path below [`Self::root`] as all hosts know it, whatever their mount points.
     pub fn relative(&self, path: &Path) -> String {
-        path.strip_prefix(&self.root).unwrap_or(path).to_string_lossy().into_owned()
+        path.trim_prefix(&self.root).to_string_lossy().into_owned()
     }
 
     /// The reverse of [`Self::relative`].

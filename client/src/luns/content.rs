@@ -1,13 +1,18 @@
 //! Says what is on a LUN, for the commands that overwrite one.
 
+use crate::file_locks::has_lock;
 use crate::luns::find::uuid;
 use anyhow::{Result, bail, ensure};
 use luna_label::content::{Found, identify};
 use luna_label::head::{Head, read_start};
 use luna_label::probe;
 use luna_lun::Disk;
-use nix::fcntl::{FcntlArg, fcntl};
-use std::{fs::File, os::unix::fs::FileTypeExt, path::Path};
+use std::fs::{File, Metadata, Permissions};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::Path;
+
+/// `S_IRWXO`.
+const OTHERS: u32 = 0o007;
 
 /// Describes the data on the LUN. `None` if nothing is recognized.
 pub fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
@@ -36,13 +41,18 @@ pub fn require_unused_here(name: &str) -> Result<()> {
         bail!("{name} is in use through {}; unmount that first", device.display());
     }
     let is_lun = path.metadata().is_ok_and(|meta| meta.is_file() || meta.file_type().is_block_device());
-    let is_locked = is_lun && File::open(path).is_ok_and(|file| has_lock(&file));
+    let is_locked = is_lun && File::open(path).and_then(|file| has_lock(&file)).unwrap_or(false);
     ensure!(!is_locked, "{name} is locked by another program, such as QEMU; nothing was written. 'fuser -v' shows which one");
     Ok(())
 }
 
-/// rustix cannot do this test: it rejects the process ID -1, which the kernel reports for the open file description locks of QEMU.
-fn has_lock(file: &File) -> bool {
-    let mut whole_file = libc::flock { l_type: libc::F_WRLCK as _, l_whence: libc::SEEK_SET as _, l_start: 0, l_len: 0, l_pid: 0 };
-    fcntl(file, FcntlArg::F_OFD_GETLK(&mut whole_file)).is_ok() && i32::from(whole_file.l_type) != libc::F_UNLCK
+/// Closes a LUN that is a regular file to all but its owner and its group. Whoever can read it can read every file of the volume.
+pub fn keep_private(lun: &Path) {
+    let Some(mode) = lun.metadata().ok().filter(Metadata::is_file).map(|metadata| metadata.permissions().mode()) else { return };
+    if mode & OTHERS != 0
+        && let Err(error) = std::fs::set_permissions(lun, Permissions::from_mode(mode & !OTHERS))
+    {
+        let lun = crate::paste::path(lun);
+        crate::progress::warn(format!("every user can access the LUN, and its mode cannot be changed: {error}; run: chmod o= {lun}"));
+    }
 }

@@ -11,11 +11,11 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_label::content::offered_volume;
 use luna_label::identity::Origin;
 use luna_lun::{LunSpec, OpenOptions, device};
+use luna_sys::threads::finish_all_within;
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
-    sync::mpsc::channel,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 /// Time limit for reading all devices. A device without a working path never replies.
@@ -26,8 +26,7 @@ type Volume = ([u8; 16], String);
 
 /// Formats a volume id as a UUID.
 pub fn uuid(id: &[u8; 16]) -> String {
-    let hex: String = id.iter().map(|b| format!("{b:02x}")).collect();
-    format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
+    uuid::Uuid::from_bytes(*id).to_string()
 }
 
 /// All devices with the volume that `LABEL=` or `UUID=` names. `None` for any other text.
@@ -37,7 +36,7 @@ fn matching(text: &str) -> Result<Option<Vec<(PathBuf, Volume)>>> {
         Box::new(move |v| v.1 == label)
     } else if let Some(id) = text.strip_prefix("UUID=") {
         let id = unquoted(id).replace('-', "").to_lowercase();
-        Box::new(move |v| uuid(&v.0).replace('-', "") == id)
+        Box::new(move |v| hex::encode(v.0) == id)
     } else {
         return Ok(None);
     };
@@ -105,7 +104,7 @@ fn without_copies(found: Vec<(PathBuf, Volume)>, origin: &dyn Fn(&Path) -> Origi
 
 /// The value of a tag without the quotes that fstab allows around it.
 fn unquoted(value: &str) -> &str {
-    let between = |quote: char| value.strip_prefix(quote)?.strip_suffix(quote);
+    let between = |quote: char| value.strip_circumfix(quote, quote);
     between('"').or_else(|| between('\'')).unwrap_or(value)
 }
 
@@ -132,7 +131,7 @@ pub fn others_with(label: &str, own: &str) -> Result<Vec<String>> {
         return Ok(Vec::new());
     }
     let own = own.replace('-', "");
-    let is_other = |v: &Volume| v.1 == label && uuid(&v.0).replace('-', "") != own;
+    let is_other = |v: &Volume| v.1 == label && hex::encode(v.0) != own;
     Ok(volumes()?.into_iter().filter(|(_, v)| is_other(v)).map(|(path, _)| path.display().to_string()).collect())
 }
 
@@ -168,7 +167,7 @@ pub fn lun_of(mount: Mount) -> Result<String> {
     let status = daemon::status(&mount.dir).inspect_err(|e| {
         progress::warn(format!("reading {}, which may have left the volume since the mount, because {e}", mount.source));
     });
-    Ok(status.ok().and_then(|status| status.volume.addresses().into_iter().next()).unwrap_or(mount.source))
+    Ok(status.ok().and_then(|status| status.volume.luns.first().cloned()).unwrap_or(mount.source))
 }
 
 /// Whether each device has the label of another LUN.
@@ -192,18 +191,9 @@ pub fn volume_on(path: PathBuf) -> Option<Volume> {
 
 /// The Luna volumes on all block devices. One thread reads each device, because a read of a device without paths may never end.
 fn volumes() -> Result<Vec<(PathBuf, Volume)>> {
-    let (sender, results) = channel();
-    for path in device::all().context("cannot list the block devices in /sys")? {
-        let sender = sender.clone();
-        std::thread::spawn(move || volume_on(path.clone()).map(|volume| sender.send((path, volume))));
-    }
-    drop(sender);
-    let until = Instant::now() + SEARCH;
-    let mut all = Vec::new();
-    while let Ok(one) = results.recv_timeout(until.saturating_duration_since(Instant::now())) {
-        all.push(one);
-    }
-    Ok(all)
+    let devices = device::all().context("cannot list the block devices in /sys")?;
+    let reads = devices.into_iter().map(|path| move || Some((path.clone(), volume_on(path)?)));
+    Ok(finish_all_within("luna-label", SEARCH, reads).into_iter().filter_map(Option::flatten).collect())
 }
 
 #[cfg(test)]
@@ -236,7 +226,7 @@ mod tests {
             without_copies(found, &origin).iter().map(|(path, _)| path.display().to_string()).collect()
         };
         assert_eq!(kept(&[("copy", 1), ("loop", 1), ("original", 1)]), ["original"]);
-        assert_eq!(kept(&[("mounted", 1), ("original", 1)]), ["mounted", "original"], "an earlier release uses the copy");
+        assert_eq!(kept(&[("mounted", 1), ("original", 1)]), ["mounted", "original"], "a host uses the copy");
         assert_eq!(kept(&[("copy", 2), ("original", 1)]), ["copy", "original"], "the label is ambiguous");
     }
 

@@ -1,7 +1,7 @@
 //! Reads the extended attributes that the daemon makes, and explains the errors of those that are commands.
 
-use crate::earlier_daemons::DaemonTooOld;
 use crate::escape::escaped;
+use crate::images::lost_writes;
 use crate::{daemon, mounts};
 use anyhow::{Context, Result, bail};
 use luna_control::disks::OpenDisk;
@@ -22,6 +22,11 @@ pub const SCHEDULE_MARK: &str = "user.luna.schedule";
 #[error("{} is not a file on a Luna mount", escaped(.0))]
 pub(crate) struct UnknownAttribute(PathBuf);
 
+/// The daemon has refused a command, and has changed nothing, because an image is open or attached.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: stop the process that has it open, or detach it if it is attached")]
+pub struct InUse(pub(super) String);
+
 /// What shows the daemon that the caller may read the file.
 pub fn token(file: &Path) -> Result<String> {
     Ok(String::from_utf8(read(file, TOKEN)?)?)
@@ -29,23 +34,15 @@ pub fn token(file: &Path) -> Result<String> {
 
 /// The UUID of the volume that holds a file, as 32 hexadecimal digits.
 pub fn volume_of(file: &Path) -> Result<String> {
-    Ok(String::from_utf8(read_recent(file, VOLUME)?)?)
+    Ok(String::from_utf8(read(file, VOLUME)?)?)
 }
 
 /// Whether a file is a snapshot, whatever its name.
 pub fn is_snapshot(file: &Path) -> Result<bool> {
     // A report that begins past the end of the file examines no extents.
-    let value = read_recent(file, &format!("{EXTENTS}{}", u64::MAX))?;
+    let value = read(file, &format!("{EXTENTS}{}", u64::MAX))?;
     let report = ExtentReport::parse(&String::from_utf8_lossy(&value)).context("cannot parse the daemon's reply")?;
     Ok(report.is_snapshot)
-}
-
-/// [`read`] for an attribute that the daemons of earlier releases do not know.
-pub fn read_recent(file: &Path, name: &str) -> Result<Vec<u8>> {
-    read(file, name).map_err(|error| match file.canonicalize().map(|real| mounts::holding(&real)) {
-        Ok(Ok(Some(mount))) if error.is::<UnknownAttribute>() && (file.is_file() || file.is_dir()) => DaemonTooOld(mount.dir).into(),
-        _ => error,
-    })
 }
 
 /// Reads an extended attribute that the daemon makes.
@@ -86,13 +83,6 @@ pub fn explain(e: Errno, target: &Path, source: &Path, used: &[PathBuf]) -> anyh
     let to = escaped(target);
     let from = escaped(source);
     match e {
-        Errno::OPNOTSUPP => {
-            let mount = mounts::above(target).ok().flatten().map_or_else(|| PathBuf::from("DIR"), |m| m.dir);
-            let dir = crate::paste::path(&mount);
-            anyhow::anyhow!(
-                "snapshots are disabled on this volume; enable them with 'luna tune {dir} level=2', after which older versions of luna cannot mount it"
-            )
-        }
         Errno::NOSPC => anyhow::anyhow!("no space is left, or recent writes to {from} are waiting for space; see 'luna status'"),
         Errno::STALE => {
             anyhow::anyhow!("{from} was removed, or its owner or permissions have changed in the meantime; run the command again")
@@ -101,8 +91,9 @@ pub fn explain(e: Errno, target: &Path, source: &Path, used: &[PathBuf]) -> anyh
             let names: Vec<_> = used.iter().map(escaped).collect();
             let hosts = hosts_that_write(used);
             let on = if hosts.is_empty() { String::new() } else { format!(" on {}", hosts.join(" and ")) };
-            anyhow::anyhow!("{} is in use{on}: stop the process that has it open, or detach it if it is attached", names.join(" or "))
+            InUse(format!("{} is in use{on}", names.join(" or "))).into()
         }
+        Errno::IO if lost_writes::is_marked(source) => anyhow::anyhow!(lost_writes::describe(source)),
         Errno::PERM => anyhow::anyhow!(crate::file_flags::protected_message(target)),
         Errno::INVAL => {
             anyhow::anyhow!("{from} or {to} has the wrong type: only regular files can have snapshots, and only snapshots can be restored")

@@ -130,7 +130,7 @@ pub fn data_ranges(file: &File, start: u64, end: u64) -> Box<dyn Iterator<Item =
     match Changes::open(&path_of(file), DATA.to_owned(), start / BLOCK_U64, end) {
         _ if start >= end => Box::new(std::iter::empty()),
         Ok(pages) => Box::new(pages.in_parts().map(move |range| range.map(clip))),
-        // The file is no snapshot, or its daemon is of an earlier release.
+        // The file is no snapshot.
         Err(error) if error.is::<UnknownAttribute>() => Box::new(seek_data_ranges(file, start, end)),
         Err(error) => Box::new(std::iter::once(Err(error))),
     }
@@ -167,6 +167,9 @@ pub fn explain(error: &anyhow::Error, old: &Path, new: &Path) -> Option<anyhow::
 
 /// Whether an image shares all its blocks with this snapshot.
 pub fn is_unchanged(snapshot: &File, image: &Path) -> Result<bool> {
+    if crate::images::lost_writes::is_marked(image) {
+        return Ok(false);
+    }
     let size = image.metadata()?.len();
     match Changes::between(&path_of(snapshot), image, size) {
         Err(error) if error.downcast_ref() == Some(&Errno::INVAL) => Ok(false),

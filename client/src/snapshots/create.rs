@@ -59,6 +59,7 @@ pub fn plan(sources: &[Source<'_>], name: &OsStr, dir: Option<&Path>) -> Result<
     for source in sources {
         let target = target_of(source.path, name, dir)?;
         source.token()?;
+        crate::images::lost_writes::require_none(source.path)?;
         sources[0].require_mount_of(source.path)?;
         NewFile::check(NewKind::Snapshot, source, &target)?;
         targets.push(target);

@@ -23,7 +23,7 @@ pub fn is_snapshot_beside(file: &Path, disk: &Path) -> bool {
 
 /// The directory of a file.
 pub fn dir_of(file: &Path) -> &Path {
-    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    file.parent().filter(|dir| !dir.is_empty()).unwrap_or(Path::new("."))
 }
 
 /// The paths that IMAGE may stand for in `IMAGE@NAME`, the longest first. Both parts can contain an `@` themselves.

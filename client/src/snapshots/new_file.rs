@@ -9,20 +9,19 @@ use super::{
     source::Source,
 };
 use crate::escape::escaped;
+use crate::images::lost_writes;
+use crate::rights::PRIVATE_MODE;
 use crate::temporary::{Unfinished, hidden_name, take_left};
 use anyhow::{Context, Result, bail};
 use luna_format::attribute::MakeAction;
 use luna_format::image::Temporary;
 use std::{
     collections::BTreeSet,
-    fs::{File, Permissions},
-    os::unix::fs::{MetadataExt, PermissionsExt},
+    fs::File,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
 };
 
-/// The commands of earlier versions do not run longer than this.
-const EARLIER: Duration = Duration::from_secs(3600);
 /// Other commands can take the new file for one that is left over, before it is locked.
 const ATTEMPTS: u32 = 100;
 
@@ -78,7 +77,7 @@ impl<'a> NewFile<'a> {
         let context = cannot_create(kind, source, &target);
         for _ in 0..ATTEMPTS {
             let hidden = target.with_file_name(hidden_name());
-            if let Some(file) = Unfinished::create(hidden, 0o600).context(context.clone())? {
+            if let Some(file) = Unfinished::create(hidden, PRIVATE_MODE).context(context.clone())? {
                 return Ok(Self { kind, source, target, file });
             }
         }
@@ -106,6 +105,9 @@ impl<'a> NewFile<'a> {
 
     /// Gives the file the content of the source. That is durable after [`make_durable`].
     pub fn fill(&self, source: &Source<'_>) -> Result<()> {
+        if !lost_writes::is_marked(&super::attribute::path_of(self.file())) {
+            lost_writes::require_none(source.path).with_context(|| self.context())?;
+        }
         // Tokens expire quickly, so each file gets a new one.
         let token = source.token()?;
         let action = match self.kind {
@@ -120,20 +122,9 @@ impl<'a> NewFile<'a> {
         explain(errno, &self.target, self.source, used).context(self.context())
     }
 
-    /// Gives the new file the owner and the permissions of the source.
+    /// Gives the filled file the owner, the mode and the ACL of the source.
     pub fn give_rights(&self, source: &Source<'_>) -> Result<()> {
-        let (owner, group, mode) = source.rights().with_context(|| self.context())?;
-        let own = self.file.file.metadata().with_context(|| self.context())?;
-        if (owner, group) != (own.uid(), own.gid()) {
-            // only root can give files away; others own what they make
-            let _ = std::os::unix::fs::fchown(&self.file.file, Some(owner), Some(group));
-        }
-        self.set_mode(mode)
-    }
-
-    /// Replaces the initial permissions, which admit only the owner.
-    pub fn set_mode(&self, mode: u32) -> Result<()> {
-        self.file.file.set_permissions(Permissions::from_mode(mode)).with_context(|| self.context())
+        source.rights_for(self.file()).and_then(|rights| rights.give_to(self.file())).with_context(|| self.context())
     }
 
     /// Gives the complete file its name.
@@ -157,26 +148,14 @@ pub fn make_durable(file: &Path) -> Result<()> {
 pub fn remove_left<'a>(dirs: impl Iterator<Item = &'a Path>) {
     for dir in dirs.collect::<BTreeSet<_>>() {
         for entry in dir.read_dir().into_iter().flatten().flatten() {
-            let temporary = Temporary::of(entry.file_name().as_encoded_bytes());
-            if !matches!(temporary, Some(Temporary::NewVersion | Temporary::UnlockedNewVersion))
-                || !entry.file_type().is_ok_and(|kind| kind.is_file())
-            {
-                continue;
-            }
-            let is_old = || entry.metadata().is_ok_and(|meta| is_over(meta.ctime(), SystemTime::now()));
-            if (temporary == Some(Temporary::NewVersion) || is_old())
+            if Temporary::of(entry.file_name().as_encoded_bytes()) == Some(Temporary::NewVersion)
+                && entry.file_type().is_ok_and(|kind| kind.is_file())
                 && let Some(_locked) = take_left(&entry.path())
             {
                 let _ = std::fs::remove_file(entry.path());
             }
         }
     }
-}
-
-/// Whether a command of an earlier version that has changed its file then, in seconds since 1970, has exited.
-fn is_over(changed: i64, now: SystemTime) -> bool {
-    let changed = SystemTime::UNIX_EPOCH + Duration::from_secs(changed.max(0).cast_unsigned());
-    now.duration_since(changed).is_ok_and(|age| age > EARLIER)
 }
 
 #[cfg(test)]
@@ -194,9 +173,7 @@ mod tests {
         }
         remove_left([scratch.path()].into_iter());
         assert!(running.path().exists() && !path(".luna-new-2.part").exists());
-        assert!(path(".luna-new-0123456789abcdef").exists(), "a command of an earlier version may run");
+        assert!(!path(".luna-new-0123456789abcdef").exists(), "early releases have left files without a suffix");
         assert!(path("disk@.luna-new-3.part").exists(), "a file of the user");
-        let hour = |hours: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(hours * 3600);
-        assert!(is_over(3600, hour(3)) && !is_over(7200, hour(3)) && !is_over(20000, hour(3)));
     }
 }

@@ -3,6 +3,8 @@
 use super::attribute::{make, path_of, read_as};
 use crate::escape::escaped;
 use crate::failure::one_line;
+use crate::images::lost_writes;
+use crate::rights::{Rights, gates_above};
 use anyhow::{Context, Result, bail, ensure};
 use luna_format::attribute::{MakeAction, TOKEN};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Statx, StatxFlags};
@@ -56,15 +58,22 @@ impl<'a> Source<'a> {
         Ok(String::from_utf8(read_as(self.path, &path_of(&self.node), TOKEN)?)?)
     }
 
-    /// Owner, group and permissions, as the kernel has them since [`Self::token`] has checked them.
-    pub fn rights(&self) -> rustix::io::Result<(u32, u32, u32)> {
+    /// The rights for its new snapshot or clone `copy`. They are those that the kernel has had since [`Self::token`] has
+    /// checked them.
+    pub(super) fn rights_for(&self, copy: &File) -> std::io::Result<Rights> {
         let found = attributes(&self.node)?;
-        Ok((found.stx_uid, found.stx_gid, u32::from(found.stx_mode) & 0o777))
+        let rights = Rights::of_version(found.stx_uid, found.stx_gid, found.stx_mode.into(), copy)?;
+        let real = path_of(&self.node).read_link()?;
+        let is_beside = real.parent() == path_of(copy).read_link()?.parent();
+        Ok(if is_beside { rights } else { rights.behind(gates_above(&real)) })
     }
 }
 
 /// Makes each empty file a snapshot of its image, all at the same instant. `explain` gets the index of the pair for which the daemon has failed.
 pub fn snapshot_together(pairs: &[(&Source<'_>, &File)], explain: impl Fn(usize, rustix::io::Errno) -> anyhow::Error) -> Result<()> {
+    for (image, _) in pairs {
+        lost_writes::require_none(image.path)?;
+    }
     let _frozen = super::quiesce::freeze();
     let group = fastrand::u64(..);
     for (index, (image, target)) in pairs.iter().enumerate() {

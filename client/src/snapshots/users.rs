@@ -1,7 +1,6 @@
 //! Asks the daemon which hosts have an image in use. All hosts that [`find`] asks drop their idle attachments of the image.
 
 use super::source::look_up;
-use crate::earlier_daemons::UnknownCommand;
 use crate::escape::escaped;
 use crate::{daemon, mounts};
 use anyhow::{Context, Result, bail};
@@ -14,50 +13,21 @@ use std::{
 };
 
 /// The daemon waits for this host's attachment and then for the other hosts.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 /// The kernel tells the daemon about a close only after the process has exited.
 const CLOSE_DELAY: Duration = Duration::from_secs(2);
 
-/// Finds the users of an image. This host keeps an idle attachment of its own, unless `detach_here` is set. Only root may ask. A daemon of an
-/// earlier release asks nobody, and knows only the large images that were in use a few seconds ago.
+/// Finds the users of an image. This host keeps an idle attachment of its own, unless `detach_here` is set. Only root may ask.
 pub fn find(image: &Path, detach_here: bool) -> Result<ImageUsers> {
     let shown = escaped(image);
     let mount = mounts::holding(image)?.with_context(|| format!("{shown} is not on a Luna mount"))?;
     let stat = look_up(image).and_then(|node| rustix::fs::statx(node, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO));
     let ino = stat.with_context(|| format!("cannot find {shown}"))?.stx_ino;
-    match daemon::ask_with_timeout::<ImageUsers>(&mount.dir, &Command::ImageUsers { ino, detach_here }, TIMEOUT) {
+    match daemon::ask_with_timeout::<ImageUsers>(&mount.dir, &Command::ImageUsers { ino, detach_here }, TIMEOUT)? {
         // The default of a field would say that nobody uses the image.
-        Ok(Reply { unreadable: Some(why), .. }) => bail!("cannot parse the daemon's reply about the users of {shown}: {why}"),
-        Ok(reply) => Ok(reply.fields),
-        Err(e) if e.is::<UnknownCommand>() => from_reports(&mount.dir, ino),
-        Err(e) => Err(e),
+        Reply { unreadable: Some(why), .. } => bail!("cannot parse the daemon's reply about the users of {shown}: {why}"),
+        reply => Ok(reply.fields),
     }
-}
-
-/// Whether the daemon that serves an image does not know the question.
-pub fn is_daemon_too_old(image: &Path) -> bool {
-    // No file has the inode number 0, so no attachment is affected.
-    let question = Command::ImageUsers { ino: 0, detach_here: false };
-    let Ok(Some(mount)) = mounts::holding(image) else { return false };
-    daemon::ask_with_timeout::<ImageUsers>(&mount.dir, &question, TIMEOUT).is_err_and(|e| e.is::<UnknownCommand>())
-}
-
-fn from_reports(dir: &Path, ino: u64) -> Result<ImageUsers> {
-    let reports = daemon::disks(dir)?;
-    let status = daemon::status(dir)?;
-    let mut users = ImageUsers::default();
-    for member in &status.members {
-        let is_reported = reports.disks.iter().any(|disk| disk.inode == ino && disk.slot == member.slot);
-        if Some(member.slot) == status.slot {
-            users.is_open_here = is_reported;
-        } else if is_reported {
-            users.hosts.push(member.name.clone());
-        } else {
-            users.unknown_hosts.push(member.name.clone());
-        }
-    }
-    users.is_open_elsewhere = !users.hosts.is_empty();
-    Ok(users)
 }
 
 /// Where an image is in use apart from this host, as words that follow "on". `None` if it is not known to be.
@@ -69,7 +39,7 @@ pub fn other_hosts(users: &ImageUsers) -> Option<String> {
     } else if users.unknown_hosts.is_empty() {
         Some("another host".into())
     } else {
-        Some(format!("{} (no answer: an earlier release of luna, or a failed host)", users.unknown_hosts.join(" or ")))
+        Some(format!("{} (no answer: it has failed, or cannot be reached)", users.unknown_hosts.join(" or ")))
     }
 }
 
@@ -98,16 +68,13 @@ pub fn wait_until_unused(image: &Path, detach_here: bool) -> Result<Option<Image
     }
 }
 
-/// The processes on all hosts that have a file open. Unlike [`find`], this removes no attachment. Of a daemon of an earlier release, only
+/// The processes on all hosts that have a file open. Unlike [`find`], this removes no attachment. Of a host that does not answer, only
 /// its report about large images is known.
 pub fn openers(dir: &Path, ino: u64) -> Result<Openers> {
     let status = daemon::status(dir)?;
     let mut openers = match daemon::ask_with_timeout::<Openers>(dir, &Command::Openers(ino), TIMEOUT) {
         Ok(reply) => reply.fields,
         Err(_) if status.standalone.is_some() => Openers { hosts: Vec::new(), unknown_hosts: vec!["this standalone mount".into()] },
-        Err(e) if e.is::<UnknownCommand>() => {
-            Openers { hosts: Vec::new(), unknown_hosts: status.members.iter().map(|member| member.name.clone()).collect() }
-        }
         Err(e) => return Err(e),
     };
     for report in daemon::disks(dir)?.disks.iter().filter(|report| report.inode == ino) {

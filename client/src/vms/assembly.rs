@@ -10,7 +10,7 @@ use crate::escape::escaped;
 use crate::failure::one_line;
 use crate::images::defect::{Cause, NamedDisk, sentences};
 use crate::images::vm::{FileId, Role, Usage, VmFile, VmFiles};
-use crate::images::{Entry, Format, Kind, Listing, Policy, Reference, has_image_extension, is_medium, references_as};
+use crate::images::{Entry, Format, Kind, Listing, Policy, Reference, has_image_extension, is_medium, lost_writes, references_as};
 use crate::jobs::JobKind;
 use crate::kubernetes::{IMAGE_NAME, Record, Standing};
 use crate::local_time::now_ms;
@@ -338,6 +338,16 @@ impl<'a> Assembly<'a> {
                 ));
             }
         }
+    }
+
+    /// The VM with a defect for each file that has lost writes. That is also why the header of such a file cannot be read.
+    pub(super) fn finish(mut self) -> VmFiles {
+        for file in self.vm.files.iter().filter(|file| lost_writes::is_marked(&file.path)) {
+            self.vm.defects.retain(|defect| !(matches!(defect.cause, Cause::Unreadable(_)) && defect.affected.contains(&file.path)));
+            self.vm.defects.push(Cause::LostWrites(file.path.clone()).affecting([file.path.clone()]));
+        }
+        self.spread_defects();
+        self.vm
     }
 
     /// An overlay is unusable if any file below it is.

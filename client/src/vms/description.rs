@@ -157,7 +157,7 @@ impl Description {
         [self.definition.clone(), self.path()].into_iter().chain(self.copies.iter().cloned())
     }
 
-    /// Where its firewall rules are saved, if it has any. Release 0.5.0 would remove them from [`Self::copies`] in each of its rounds.
+    /// Where its firewall rules are saved, if it has any.
     pub fn firewall(&self) -> Option<PathBuf> {
         let is_proxmox = self.definition.extension().is_some_and(|extension| extension == "conf");
         is_proxmox.then(|| self.definition.with_added_extension(FIREWALL_SUFFIX))

@@ -126,7 +126,7 @@ impl Inventory {
         }
         assembly.follow_references();
         assembly.add_media(kind)?;
-        Ok(assembly.vm)
+        Ok(assembly.finish())
     }
 
     /// The files that the disks of a VM refer to, even if it is being restored or they are excluded.
@@ -157,7 +157,7 @@ impl Inventory {
             }
         }
         assembly.follow_references();
-        Ok(assembly.vm)
+        Ok(assembly.finish())
     }
 
     /// Whether a job with this source copies a VM, rather than a list of images.
@@ -208,7 +208,7 @@ impl Inventory {
 
     /// The second half of [`Self::search`].
     pub fn glance_at(&self, sources: BTreeSet<PathBuf>) -> Vms {
-        let found = concurrent::map(&sources, |source| self.assemble_if_restored(source, Depth::Glance).map(|assembly| assembly.vm));
+        let found = concurrent::map(&sources, |source| self.assemble_if_restored(source, Depth::Glance).map(Assembly::finish));
         sources.into_iter().zip(found).filter(|(_, vm)| vm.as_ref().map_or(true, |vm| vm.is_present)).collect()
     }
 

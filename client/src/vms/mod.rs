@@ -13,6 +13,7 @@ mod catalog;
 pub mod description;
 mod inventory;
 mod media;
+pub mod overlays;
 mod owner;
 mod resolver;
 pub mod selection;

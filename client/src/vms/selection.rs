@@ -161,7 +161,7 @@ impl VmSelector<'_> {
             (Reach::Tree { base }, _) => {
                 let directory = Some(base.join(word));
                 let by_directory = read(Reading::Directory, &|vm| vm.directory == directory);
-                let is_root_vm = |vm: &Candidate| word == Path::new(ROOT_VM) && vm.source.as_os_str().is_empty();
+                let is_root_vm = |vm: &Candidate| word == Path::new(ROOT_VM) && vm.source.is_empty();
                 let by_path = read(Reading::Path, &|vm| is_root_vm(vm) || vm.source.starts_with(anchored.unwrap_or(word)));
                 let whole = [by_directory, by_path].into_iter().find(|selected| !selected.indexes.is_empty());
                 whole.unwrap_or_else(|| read(Reading::Name, &|vm| vm.source.ends_with(word)))
@@ -218,7 +218,7 @@ impl VmSelector<'_> {
         let offer = |vm: &&Candidate| {
             let names = vm.present_names(guests);
             let subject = names.first().map_or_else(|| "no definition".to_owned(), |name| format!("guest {name}"));
-            let volume = vm.volume.as_ref().map(|volume| format!(" on {volume}")).unwrap_or_default();
+            let volume = vm.volume.as_ref().map_or_default(|volume| format!(" on {volume}"));
             let reason = match (is_among(names, word), is_among(&vm.names, word)) {
                 (true, _) => "by its name",
                 (false, true) => "by its former name",
@@ -303,7 +303,7 @@ mod tests {
             for reach in [tree(), Reach::Single] {
                 let candidates = candidates(vms);
                 let selector = VmSelector { candidates: &candidates, reach };
-                let refusal = selector.select(word.as_ref()).err().map(|error| error.to_string()).unwrap_or_default();
+                let refusal = selector.select(word.as_ref()).err().map_or_default(|error| error.to_string());
                 for (index, vm) in candidates.iter().enumerate() {
                     let spelling = selector.spelling(vm);
                     assert!(refusal.contains(&format!(" {} (", spelling.display())), "{vms}, {reach:?}: {refusal}");

@@ -43,7 +43,7 @@ fn describe(guest: &str) -> Description {
 
 /// Lists the disks, `<` dependencies, `+` other files, `!` defects with what they affect, and a `?` for each note.
 fn summary(root: &Path, vm: &VmFiles) -> String {
-    let name = |path: &PathBuf| path.strip_prefix(root).unwrap_or(path).display().to_string();
+    let name = |path: &PathBuf| path.trim_prefix(root).display().to_string();
     let sign = |role| match role {
         Role::Disk => "",
         Role::Dependency => "<",

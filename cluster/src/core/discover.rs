@@ -46,7 +46,7 @@ impl Core {
             return self.refuse(reason, out);
         }
         if let Some((slot, wire)) = self.find_incompatible() {
-            let who = self.monitor.beat(slot).map(beat_name).unwrap_or_default();
+            let who = self.monitor.beat(slot).map_or_default(beat_name);
             return self.refuse(Refusal::WireVersion { host: who, theirs: wire, ours: self.cfg.wire }, out);
         }
         let t = &self.cfg.timing;

@@ -29,14 +29,12 @@ impl Core {
     /// For how long this host may lose both the LUN and the network. That leaves the lease margin for reconnecting.
     pub fn outage_limits(&self) -> OutageLimits {
         let t = &self.cfg.timing;
-        let always = |ms| OutageLimits { needed_ms: ms, unneeded_ms: ms, has_impatient_peer: false };
+        let always = |ms| OutageLimits { needed_ms: ms, unneeded_ms: ms };
         if self.fence_flags & FENCED_AT_TARGET == 0 {
             return always(t.act_ms());
         }
-        let is_impatient = |(slot, incarnation)| self.monitor.beat_of(slot, incarnation).is_some_and(|beat| beat.flags & GIVES_GRACE == 0);
-        let has_impatient_peer = self.other_members().any(is_impatient);
-        if has_impatient_peer || self.beat_flags & QUICK_EVICT != 0 {
-            return OutageLimits { has_impatient_peer, ..always(t.act_ms() / 4) };
+        if self.beat_flags & QUICK_EVICT != 0 {
+            return always(t.act_ms() / 4);
         }
         OutageLimits { unneeded_ms: t.fenced_away_ms.max(t.lease_ms) - t.margin_ms, ..always(t.act_ms()) }
     }

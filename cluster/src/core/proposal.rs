@@ -171,7 +171,7 @@ mod tests {
         assert!(!p.is_idle(49) && p.is_idle(50) && p.unwritten().is_some_and(|m| m.epoch() == 7));
         assert_eq!(p.begin(7, wanted()), FirstStep::WriteRecord);
         assert!(p.record_written().is_some_and(|m| m.epoch() == 7) && p.unwritten().is_none());
-        assert!(matches!(p.begin(7, wanted()), FirstStep::Paxos(Step::Write(px)) if px.instance == 8));
+        std::assert_matches!(p.begin(7, wanted()), FirstStep::Paxos(Step::Write(px)) if px.instance == 8);
         assert!(!p.is_idle(100), "one proposal at a time");
         assert!(!p.may_write_record(), "its completion would count for the record of this proposal");
     }
@@ -181,7 +181,7 @@ mod tests {
         let mut p = Proposal::default();
         assert_eq!(p.begin(0, wanted()), FirstStep::ReadRegister);
         p.set_register(2, None);
-        assert!(matches!(p.begin(0, wanted()), FirstStep::Paxos(Step::Write(_))));
+        std::assert_matches!(p.begin(0, wanted()), FirstStep::Paxos(Step::Write(_)));
         p.forget_register(20);
         assert_eq!(p.register_written(), None, "the write was in flight");
         assert!(!p.is_idle(19) && p.is_idle(20));

@@ -161,15 +161,15 @@ impl Core {
         self.monitor.has_watchdog(slot, incarnation, self.membership.slot(slot).nonce)
     }
 
-    /// What each member reports in its heartbeat: name, size of the volume, newest supported feature level.
-    pub fn member_reports(&self) -> Vec<(String, KnownSize, u32)> {
+    /// What each member reports in its heartbeat: name, size of the volume, and the newest feature level that it supports. The level is
+    /// `None` until this host has read a heartbeat of the member.
+    pub fn member_reports(&self) -> Vec<(String, KnownSize, Option<u32>)> {
         let one = |(s, i)| {
             if self.me == Some((s, i)) {
-                return (self.cfg.name.clone(), self.known_size, self.cfg.level);
+                return (self.cfg.name.clone(), self.known_size, Some(self.cfg.level));
             }
-            let of = |b: &Beat| (known_size_of(b), b.level);
-            let (known_size, level) = self.monitor.beat_of(s, i).map(of).unwrap_or_default();
-            (self.name_of(s, i), known_size, level)
+            let beat = self.monitor.beat_of(s, i);
+            (self.name_of(s, i), beat.map_or_default(known_size_of), beat.map(|beat| beat.level))
         };
         self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).map(one).collect()
     }

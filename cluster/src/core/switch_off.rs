@@ -14,7 +14,6 @@
 //! reads the other one.
 //! Exceptions:
 //!
-//! - Earlier releases announce nothing, and start the command whenever they are the acting member.
 //! - A host without any slot has no heartbeat: if failed hosts own all slots, two hosts that mount at the same moment may both run it.
 //! - After a path failure, a kernel may resend an old heartbeat, which hides the announcement until the next heartbeat.
 

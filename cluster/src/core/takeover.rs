@@ -11,7 +11,7 @@ use crate::types::*;
 use luna_format::cluster::*;
 use luna_format::{Epoch, Incarnation, Slot};
 
-/// The time within which a fence command powers off a host. Earlier releases do not announce that they are running one.
+/// The time within which a fence command powers off a host.
 const MAX_FENCE_COMMAND_MS: Ms = 150_000;
 
 impl Core {

@@ -139,7 +139,7 @@ impl HeartbeatMonitor {
         self.has_storage_fencing(s) || self.owner_beat(s).is_some_and(|beat| beat.flags & FENCING_UNTESTED != 0)
     }
 
-    /// Whether this host can fence the one in slot `s` at the storage, and knows its heartbeat latency, which early releases do not announce.
+    /// Whether this host can fence the one in slot `s` at the storage, and knows its heartbeat latency.
     fn may_hurry(&self, s: Slot) -> bool {
         self.can_fence && self.has_storage_fencing(s) && self.beat(s).is_some_and(|beat| beat.slow_ms > 0)
     }

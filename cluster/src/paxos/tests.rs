@@ -85,7 +85,7 @@ fn run(seed: u64, mutant: Mutant) -> Vec<u64> {
 }
 
 fn split(mutant: Mutant, seeds: u64) -> u64 {
-    (0..seeds).filter(|s| run(*s, mutant).windows(2).any(|w| w[0] != w[1])).count() as u64
+    (0..seeds).filter(|s| run(*s, mutant).array_windows().any(|[left, right]| left != right)).count() as u64
 }
 
 #[test]

@@ -322,9 +322,7 @@ impl<W> EntryState<W> {
             return;
         }
         self.just_granted = false;
-        while self.waiters.front().is_some_and(|w| self.granted.covers(w.mode))
-            && let Some(waiter) = self.waiters.pop_front()
-        {
+        while let Some(waiter) = self.waiters.pop_front_if(|w| self.granted.covers(w.mode)) {
             let reads = matches!(waiter.kind, RequestKind::Read | RequestKind::ReadConcurrent);
             let mode = if reads && self.granted.covers(Mode::Pr) { Mode::Pr } else { waiter.mode };
             self.release_after_use = reads;

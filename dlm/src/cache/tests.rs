@@ -310,7 +310,7 @@ fn a_failed_write_back_withdraws_the_host_and_releases_no_lock() {
     drop(hold);
     wait_until(|| script.0.lock().len() == 2);
     assert_eq!(script.said(), ["lock EX false", "failed"]);
-    assert!(matches!(got.lock().pop(), Some(Err(LockError::Withdrawn))));
+    std::assert_matches!(got.lock().pop(), Some(Err(LockError::Withdrawn)));
     assert_eq!(cache.hold(&name(2), Mode::Pr).map(|_| ()), Err(LockError::Withdrawn));
 }
 

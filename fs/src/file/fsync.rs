@@ -29,7 +29,7 @@ use std::time::Duration;
 
 /// No lease is longer than this, so by then every host that wrote before a cache loss has flushed or was evicted. A handle that is opened
 /// later need not check with the other hosts, and a later host failure has another cause.
-const LOSS_SETTLING_TIME: Duration = Duration::from_secs(2 * 3600);
+const LOSS_SETTLING_TIME: Duration = Duration::from_hours(2);
 
 impl FileIo {
     pub(crate) fn new_handle_cache(&self) -> HandleCache {
@@ -145,10 +145,15 @@ impl FileIo {
         if is_bypassed || !inode.handle.available_mode().covers(Mode::Pr) {
             self.volume.note_data_write_of(inode.ino);
         }
+        self.sync_own_changes(inode, data_only).map(Some)
+    }
+
+    /// Makes the data of a file that this host has sent to the LUN durable, with the metadata that leads to it.
+    pub(crate) fn sync_own_changes(&self, inode: &OpenInode, data_only: bool) -> Result<(), FsError> {
         let name = inode.handle.name();
         // The transaction of an unacknowledged write may be the only one that has the modification time of earlier writes.
         let seq = if data_only { self.volume.meta.lock().last_awaited_change(name) } else { self.volume.last_change(name) }.unwrap_or(0);
-        self.volume.sync_file_to(inode.ino, seq.max(inode.awaited_change.load(Ordering::SeqCst))).map(Some)
+        self.volume.sync_file_to(inode.ino, seq.max(inode.awaited_change.load(Ordering::SeqCst)))
     }
 
     /// fsync(2) of a directory: makes its entries durable. `None`: it would have to wait for another host, but `wait` is [`Wait::No`].
@@ -197,7 +202,7 @@ mod tests {
                 fs.io.fallocate_for(&ticket, &file, 0, 0, 4096, Wait::Yes).map(drop),
             ]
         });
-        luna_wait::wait_until("the thread is free", Duration::from_secs(60), || waiter.is_finished()).expect("ends");
+        luna_wait::wait_until("the thread is free", Duration::from_mins(1), || waiter.is_finished()).expect("ends");
         let results = waiter.join().expect("no panic");
         assert!(results.iter().all(|result| matches!(result, Err(FsError::Interrupted))), "{results:?}");
     }
@@ -213,9 +218,9 @@ mod tests {
         let request = Arc::new(Abandonable::new(()));
         request.abandon();
         let ticket = Ticket::new(request);
-        assert!(matches!(fs.io.sync_handle(&file, false, Wait::Yes, &ticket), Err(FsError::Interrupted)));
-        assert!(matches!(fs.write_before_rename(root, b"f", &ticket), Err(FsError::Interrupted)));
-        assert!(matches!(fs.fsync(&file), Err(FsError::Lost)));
+        std::assert_matches!(fs.io.sync_handle(&file, false, Wait::Yes, &ticket), Err(FsError::Interrupted));
+        std::assert_matches!(fs.write_before_rename(root, b"f", &ticket), Err(FsError::Interrupted));
+        std::assert_matches!(fs.fsync(&file), Err(FsError::Lost));
         fs.close(file);
     }
 }

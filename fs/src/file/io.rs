@@ -27,13 +27,6 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// This host has paused metadata changes.
-pub(crate) const PAUSED_HERE: u32 = 1;
-/// This host lacks the metadata change lock: another host has paused metadata changes, or the lock has not been granted yet.
-pub(crate) const PAUSED_ELSEWHERE: u32 = 2;
-/// `luna freeze` holds back the writes of applications (`write_gate.rs`).
-pub(crate) const FROZEN: u32 = 4;
-
 /// Reads, writes and changes files.
 pub(crate) struct FileIo {
     pub(super) volume: Arc<Volume>,
@@ -54,8 +47,8 @@ pub(crate) struct FileIo {
     pub(crate) lanes: OnceLock<Arc<Lanes>>,
     /// The mount option `sync`: every change of a file is durable before its reply.
     pub(crate) is_synchronous: AtomicBool,
-    /// Why appends must not be buffered now, as a set of [`PAUSED_HERE`], [`PAUSED_ELSEWHERE`] and [`FROZEN`].
-    pub(crate) unbuffered_reasons: AtomicU32,
+    /// A freeze holds back the writes of applications (`write_gate.rs`), so no append buffer may open.
+    pub(super) is_frozen: AtomicBool,
     /// Bytes in the append buffers of all files.
     pub(super) appended: AtomicU64,
     /// Bytes of mapped pages that the kernel has sent, and that are not on the LUN yet.
@@ -89,7 +82,7 @@ impl FileIo {
             in_flight: AtomicU32::new(0),
             lanes: OnceLock::new(),
             is_synchronous: AtomicBool::new(false),
-            unbuffered_reasons: AtomicU32::new(0),
+            is_frozen: AtomicBool::new(false),
             appended: AtomicU64::new(0),
             pages: AtomicU64::new(0),
             lost_at_end: AtomicU64::new(0),

@@ -503,7 +503,7 @@ impl PageCache {
             while s.in_flight > 0 || s.invalidation.as_ref().is_some_and(|i| i.late_transfers > 0) {
                 self.changed.wait(&mut s);
             }
-            ranges = s.invalidation.take().map(|i| i.refilled).unwrap_or_default();
+            ranges = s.invalidation.take().map_or_default(|i| i.refilled);
             if ranges.len() > MAX_REFILLED_RANGES {
                 ranges = vec![WHOLE];
             }

@@ -38,6 +38,7 @@ impl FuseRequest<'_> {
         let body = self.checked([parent], move |tx| {
             if flags & libc::O_EXCL == 0 {
                 match op::lookup(tx, parent, &name) {
+                    Ok(a) if flags & libc::O_TRUNC == 0 && fs.is_damaged(tx, a.ino)? => return Err(FsError::Incomplete.into()),
                     Ok(a) => return check_existing(tx, a, flags, &cred).map(|a| (fs.with_pending_writes(a), false)),
                     Err(Stop::Error(FsError::NotFound)) => {}
                     Err(e) => return Err(e),
@@ -134,7 +135,7 @@ mod tests {
             truncate_same(fs, a, false, Ticket::default(), move |got| drop(sender.send(got)));
             result.recv().expect("a reply")
         };
-        assert!(matches!(truncate(old), Err(FsError::Stale)));
+        std::assert_matches!(truncate(old), Err(FsError::Stale));
         assert_eq!(fs.run(|tx| op::getattr(tx, new.ino)).expect("getattr").size, 4);
         assert_eq!(truncate(new).expect("truncate").size, 0);
     }
@@ -149,7 +150,7 @@ mod tests {
             open_in_pool(fs, a, OpenMode::from_flags(libc::O_RDONLY), move |_, got| drop(sender.send(got)));
             result.recv().expect("a reply")
         };
-        assert!(matches!(open(old), Err(FsError::Stale)));
+        std::assert_matches!(open(old), Err(FsError::Stale));
         let (_, file) = open(new).expect("open");
         assert_eq!(file.inode.opens.lock().total, 1, "the refused handle is still open");
         fs.close(file);

@@ -158,7 +158,7 @@ mod tests {
         let mut sender = Sender::new(child.id(), boottime_ms());
         let was_dying = sender.is_dying(&mut Tasks::default());
         child.kill().expect("kills");
-        luna_wait::wait_until("the process is dying", Duration::from_secs(60), || sender.is_dying(&mut Tasks::default())).expect("dies");
+        luna_wait::wait_until("the process is dying", Duration::from_mins(1), || sender.is_dying(&mut Tasks::default())).expect("dies");
         child.wait().expect("exits");
         assert!(!was_dying && !sender.is_dying(&mut Tasks::default()));
     }

@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 /// The kernel does not reuse the ID of a thread this quickly.
@@ -229,13 +229,9 @@ impl Tracker {
     fn list_files(&self, pid: u32, links: &str) -> Option<Vec<UsedFile>> {
         let directory = format!("/proc/{pid}/{links}");
         let device = self.device.clone();
-        let (sender, listed) = mpsc::channel();
-        let list = move || {
-            let Ok(links) = std::fs::read_dir(directory) else { return };
-            let _ = sender.send(links.flatten().filter_map(|link| open_file_behind(&link.path(), &device)).collect());
-        };
-        luna_sys::threads::spawn("luna-processes", list).ok()?;
-        listed.recv_timeout(MAX_LISTING_TIME).ok()
+        let list =
+            move || Some(std::fs::read_dir(directory).ok()?.flatten().filter_map(|link| open_file_behind(&link.path(), &device)).collect());
+        luna_sys::threads::finish_within("luna-processes", MAX_LISTING_TIME, list).ok()??
     }
 }
 

@@ -28,7 +28,9 @@ pub(super) fn negotiate(config: &mut KernelConfig, gaps: &mut KernelGaps) {
             gaps.lacks_killpriv |= flag == InitFlags::FUSE_HANDLE_KILLPRIV_V2;
         }
     }
-    // This changes the layout of SETXATTR, so an earlier release could not take over the mount in a restart.
+    // Only recent kernels offer this, and only to root. A successor cannot tell whether the mount has it (`handshake.rs`).
+    let _ = config.add_capabilities(InitFlags::FUSE_HAS_SYNCFS);
+    // This changes the layout of SETXATTR, so the previous release could not take over the mount in a restart.
     config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
     let _ = config.set_max_write(1 << 20);
     if let Err(max_bytes) = config.set_max_readahead(1 << 20) {

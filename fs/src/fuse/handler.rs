@@ -15,7 +15,7 @@ use super::opening::{fopen_flags, open_checked};
 use super::request::{FuseHandler, RunOn};
 use super::resend::{FAILED_HANDLE, is_resent};
 use super::signals::is_killed;
-use super::transfers::Transfer;
+use super::transfers::{Transfer, is_whole};
 use crate::error::FsError;
 use crate::file::{OpenMode, Search};
 use crate::metadata::name_hints::Hint;
@@ -36,6 +36,7 @@ use fuser::{
     Whence, WriteFlags, XattrFlags,
 };
 use luna_format::acl::is_acl_name;
+use luna_format::attribute::LOST_WRITES;
 use luna_lun::Durability;
 use std::cell::Cell;
 use std::ffi::OsStr;
@@ -299,7 +300,12 @@ impl Filesystem for FuseHandler {
             move |fs, got| match (got, reply.take()) {
                 (Ok(file), Some(reply)) => {
                     let flags = fopen_flags(&file);
-                    reply.send(|reply| reply.opened(FileHandle(fs.add_unused_handle(file, id)), flags));
+                    let is_damaged = !is_whole(&file);
+                    let handle = FileHandle(fs.add_unused_handle(file, id));
+                    if is_damaged {
+                        fs.io.exclude_handles_from_resume(ino);
+                    }
+                    reply.send(|reply| reply.opened(handle, flags));
                 }
                 (Ok(file), None) => fs.close(file),
                 (Err(e), Some(reply)) => reply.error(errno(&e)),
@@ -362,10 +368,7 @@ impl Filesystem for FuseHandler {
         lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let request = self.begin_for(req);
-        // The kernel sends a lock owner if an application reads, and none if it fills its page cache.
-        let is_page = lock_owner.is_none();
-        request.read_data(Transfer { tid: req.pid(), fh, offset, flags }, size, is_page, reply);
+        self.begin_for(req).read_data(Transfer { tid: req.pid(), fh, offset, flags, lock_owner }, size, reply);
     }
 
     fn write(
@@ -377,7 +380,7 @@ impl Filesystem for FuseHandler {
         data: &[u8],
         mut write_flags: WriteFlags,
         flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let request = self.begin_for(req);
@@ -387,23 +390,11 @@ impl Filesystem for FuseHandler {
         if self.kernel.must_clear_set_id(req) {
             write_flags |= WriteFlags::FUSE_WRITE_KILL_SUIDGID;
         }
-        request.write_data(Transfer { tid: req.pid(), fh, offset, flags }, ino, data, write_flags, reply);
+        request.write_data(Transfer { tid: req.pid(), fh, offset, flags, lock_owner }, ino, data, write_flags, reply);
     }
 
     fn flush(&self, req: &Request, _ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
-        let request = self.begin_for(req);
-        match request.file(fh) {
-            Some(file) => {
-                self.owners.remove(file.ino(), fh.0, lock_owner.0);
-                let lost = self.fs.io.lost(&file);
-                let reply = self.watcher.count(reply);
-                locks::release_owner(&self.fs, &file.inode, fh.0, lock_owner.0, move || match lost {
-                    None => reply.send(ReplyEmpty::ok),
-                    Some(e) => reply.error(errno(&e)),
-                });
-            }
-            None => reply.error(FAILED_HANDLE),
-        }
+        self.begin_for(req).flush_handle(req.pid(), fh, lock_owner, reply);
     }
 
     fn release(
@@ -441,6 +432,11 @@ impl Filesystem for FuseHandler {
         );
     }
 
+    fn syncfs(&self, req: &Request, _ino: INodeNo, reply: ReplyEmpty) {
+        let (request, reply) = self.begin_killable(req, reply);
+        request.fs.sync_file_system(move |got| reply_empty(got, reply));
+    }
+
     fn opendir(&self, _req: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         let _request = self.begin();
         reply.opened(FileHandle(0), FopenFlags::empty());
@@ -464,11 +460,6 @@ impl Filesystem for FuseHandler {
     }
 
     fn statx(&self, _req: &Request, _ino: INodeNo, _fh: Option<FileHandle>, _mask: StatxMask, reply: ReplyStatx) {
-        let _request = self.begin();
-        reply.error(Errno::ENOSYS);
-    }
-
-    fn syncfs(&self, _req: &Request, _ino: INodeNo, reply: ReplyEmpty) {
         let _request = self.begin();
         reply.error(Errno::ENOSYS);
     }
@@ -574,6 +565,10 @@ impl Filesystem for FuseHandler {
             };
             return request.run_long(ino, change, self.fs.io.after_journal(move |got| reply_setxattr(got, reply)));
         }
+        if name == LOST_WRITES.as_bytes() {
+            let fs = Arc::clone(&self.fs);
+            return request.run_empty(request.checked([ino], move |tx| fs.mark_on_request(tx, ino, &value, flags.bits() as u32)), reply);
+        }
         request.run_empty(request.checked([ino], move |tx| xattr::set(tx, ino, &name, &value, flags.bits() as u32)), reply);
     }
 
@@ -617,7 +612,7 @@ impl Filesystem for FuseHandler {
         if is_acl_name(&name) {
             return request.run_acl_change(req, ino, name, None, reply);
         }
-        if name == luna_format::attribute::LOST_WRITES.as_bytes() {
+        if name == LOST_WRITES.as_bytes() {
             let fs = Arc::clone(&self.fs);
             let pending = fs.io.losses.mark_request(ino);
             return request.run_empty(request.checked([ino], move |tx| fs.unmark(tx, ino, pending)), reply);
@@ -716,7 +711,7 @@ impl Filesystem for FuseHandler {
 
     fn lseek(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
         let (request, reply) = self.begin_killable(req, reply);
-        let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
+        let Some(file) = request.file(fh).filter(is_whole) else { return reply.error(FAILED_HANDLE) };
         let search = Search { offset, data: whence == Whence::Data };
         let caller = req.pid();
         request.run_work(
@@ -747,6 +742,7 @@ impl Filesystem for FuseHandler {
         let Some((request, reply)) = self.begin_use(req, reply) else { return };
         let Some(from) = request.file(fh_in) else { return reply.error(FAILED_HANDLE) };
         let Some(to) = request.used_file(fh_out) else { return reply.error(FAILED_HANDLE) };
+        to.written_by.add(None);
         // Without COPY_FILE_RANGE_64, the length is cut to this limit, so a request that reaches it may be part of a longer copy.
         let page_bytes = rustix::param::page_size() as u64;
         let max_bytes = u64::from(u32::MAX) / page_bytes * page_bytes;

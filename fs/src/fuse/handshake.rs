@@ -3,7 +3,8 @@
 //! The kernel sends INIT once per mount, but `fuser` insists on it for every session. So a session always gets it through a socket, whose
 //! descriptor is then redirected to `/dev/fuse`. A successor of this process replays the saved request.
 //!
-//! Invariant: a resumed session has exactly the features that the kernel was told about, and accepts writes of at least the same size.
+//! Invariant: a resumed session has exactly the features that the kernel was told about, and accepts writes of at least the same size. SYNCFS
+//! does not count: a session answers it whether or not it has asked for it, and the kernel stops sending it after ENOSYS.
 
 use super::request::FuseHandler;
 use fuser::{Config, Session, SessionACL};
@@ -20,8 +21,9 @@ const FLAG_OFFSETS: [(usize, usize); 2] = [(52, 28), (56, 48)];
 const MAX_WRITE_OFFSET: usize = 36;
 /// In `flags2`.
 const FUSE_HAS_RESEND: u32 = 1 << 7;
+const FUSE_HAS_SYNCFS: u32 = 1 << 12;
 
-/// The two messages, as they were sent.
+/// The two messages, as they were sent, except that the reply lacks [`FUSE_HAS_SYNCFS`].
 #[derive(Clone, Deserialize, Serialize)]
 pub(super) struct Handshake {
     request: Vec<u8>,
@@ -39,6 +41,12 @@ fn receive(from: &OwnedFd) -> io::Result<Vec<u8>> {
 /// Old kernels send shorter messages, whose missing fields count as zero.
 fn field(message: &[u8], offset: usize) -> u32 {
     message.get(offset..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_ne_bytes(*bytes))
+}
+
+fn set_field(message: &mut [u8], offset: usize, value: u32) {
+    if let Some(bytes) = message.get_mut(offset..).and_then(<[u8]>::first_chunk_mut) {
+        *bytes = value.to_ne_bytes();
+    }
 }
 
 /// Returns a session on `connection` that has received `request`, and its reply.
@@ -69,8 +77,11 @@ impl Handshake {
     /// Answers the INIT of a new connection.
     pub(super) fn perform(handler: FuseHandler, allow_other: bool, connection: &OwnedFd) -> io::Result<(Session<FuseHandler>, Self)> {
         let request = receive(connection)?;
-        let (session, reply) = initialize(handler, &request, allow_other, connection)?;
+        let (session, mut reply) = initialize(handler, &request, allow_other, connection)?;
         rustix::io::write(connection, &reply)?;
+        let [_, (_, accepted)] = FLAG_OFFSETS;
+        let required = field(&reply, accepted) & !FUSE_HAS_SYNCFS;
+        set_field(&mut reply, accepted, required);
         Ok((session, Self { request, reply, allow_other }))
     }
 
@@ -78,9 +89,7 @@ impl Handshake {
     pub(super) fn replay(&self, handler: FuseHandler, connection: &OwnedFd) -> io::Result<Session<FuseHandler>> {
         let mut request = self.request.clone();
         for (offered, accepted) in FLAG_OFFSETS {
-            if let Some(flags) = request.get_mut(offered..offered + size_of::<u32>()) {
-                flags.copy_from_slice(&field(&self.reply, accepted).to_ne_bytes());
-            }
+            set_field(&mut request, offered, field(&self.reply, accepted));
         }
         let (session, reply) = initialize(handler, &request, self.allow_other, connection)?;
         let has_same_flags = FLAG_OFFSETS.iter().all(|(_, accepted)| field(&reply, *accepted) == field(&self.reply, *accepted));

@@ -240,7 +240,7 @@ mod tests {
     use std::process::Command;
     use std::sync::mpsc::{self, channel};
 
-    const TIMEOUT: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_mins(1);
 
     impl Reply for mpsc::Sender<Errno> {
         fn fail(self, errno: Errno) {

@@ -156,7 +156,7 @@ mod tests {
         assert_eq!(reaper::reap(&k.vol, old.ino).expect("reap"), reaper::Reaped::Freed);
         k.vol.checkpoint().expect("checkpoint");
         let new = (0..1000).map(|n| make(format!("new{n}").as_bytes())).find(|a| a.ino == old.ino).expect("the number is reused");
-        assert!(matches!(k.vol.run(|tx| known.check_generation(tx, new.ino)), Err(FsError::Stale)));
+        std::assert_matches!(k.vol.run(|tx| known.check_generation(tx, new.ino)), Err(FsError::Stale));
         // one of two replies is forgotten: the kernel still knows the old inode
         known.forget(old.ino, 1);
         assert!(k.vol.run(|tx| known.check_generation(tx, new.ino)).is_err());
@@ -196,7 +196,7 @@ mod tests {
                 next = Some(op::mkdir(tx, parent, b"new", 0o755, &Cred::default())?);
                 Err(FsError::Interrupted.into())
             });
-            assert!(matches!(abandoned, Err(FsError::Interrupted)));
+            std::assert_matches!(abandoned, Err(FsError::Interrupted));
             let next = next.expect("the attributes of the next inode");
             known.add_lookup(&Attr { mode, ..next });
             let new = kit.vol.run(|tx| known.mkdir_with_new_number(tx, parent, b"new", 0o755, &Cred::default())).expect("within the quota");

@@ -3,7 +3,7 @@
 //! A waiting request blocks no thread: the lock client keeps its reply. One watcher thread checks every 200 ms whether a waiting process
 //! has a pending signal or has exited (`signals`), and cancels its request.
 //!
-//! **flock(2).** Its locks share one space of ranges with those of fcntl(2), as in NFS and on hosts of earlier releases. But the two differ
+//! **flock(2).** Its locks share one space of ranges with those of fcntl(2), as in NFS. But the two differ
 //! when an upgrade is refused or waits: flock(2) loses the old lock, fcntl(2) keeps it. So flock(2) is first tried without waiting.
 //!
 //! **Close.** The kernel does not say whose locks end with a handle. FLUSH names the closing process, but not an open file that owns locks

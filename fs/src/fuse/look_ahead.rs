@@ -220,7 +220,7 @@ mod tests {
         let ahead = Arc::new(LookAhead::default());
         let fetched_after_a_wait = || {
             ahead.waited(fs, root);
-            assert!(fs.pool.drain(Duration::from_secs(60)));
+            assert!(fs.pool.drain(Duration::from_mins(1)));
             files.iter().filter(|ino| fs.volume.locks.mode(&lock_names::inode(**ino)) != Mode::Nl).count()
         };
         assert_eq!([(); 3].map(|()| fetched_after_a_wait()), [0; 3], "not listed");
@@ -244,7 +244,7 @@ mod tests {
             let (directory, _) = vms[vm];
             fs.run(|tx| op::readdir(tx, directory, 0, 10)).expect("readdir");
             ahead.waited(fs, directory);
-            assert!(fs.pool.drain(Duration::from_secs(60)));
+            assert!(fs.pool.drain(Duration::from_mins(1)));
             vms[10..].iter().filter(|(_, disk)| fs.volume.locks.mode(&lock_names::inode(*disk)) != Mode::Nl).count()
         };
         vms.iter().for_each(|(directory, _)| ahead.listed(*directory));

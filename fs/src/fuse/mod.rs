@@ -14,6 +14,7 @@ mod dying;
 mod failed_processes;
 mod features;
 mod file_flags;
+mod flushing;
 mod handler;
 mod handshake;
 mod kernel_gaps;

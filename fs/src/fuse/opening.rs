@@ -45,6 +45,7 @@ pub(super) fn open_checked(
         if i.flags & FLAG_RETAINED != 0 && file.inode.opens.lock().total == 1 {
             return Err(FsError::Stale.into());
         }
+        fs.check_damage_at_open(tx, &file)?;
         open_disks::note_open(&file, &i);
         check_protection(&i, how)
     };

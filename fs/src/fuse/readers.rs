@@ -28,7 +28,7 @@ pub(super) struct Readers {
 
 impl Readers {
     pub(super) fn new(lanes: Option<usize>, connection: &OwnedFd) -> io::Result<Self> {
-        // Tests force the number this way, because they also run earlier releases, which refuse the mount option.
+        // Tests force the number this way, so that it also applies to the mounts that systemd, setup and the integrations make.
         #[cfg(feature = "fault-injection")]
         let lanes = lanes.or_else(|| std::env::var("LUNA_LANES").ok()?.parse().ok());
         let lanes = Lanes::new(lanes.unwrap_or_else(lane::default_count), connection.try_clone()?)?;

@@ -7,8 +7,9 @@ use super::killable::{Killable, Reply};
 use super::request::FuseRequest;
 use super::resend::FAILED_HANDLE;
 use crate::error::FsError;
-use crate::file::{OpenMode, SECTOR, WriteOptions};
-use fuser::{Errno, FileHandle, INodeNo, OpenFlags, ReplyData, ReplyWrite, WriteFlags};
+use crate::file::{OpenFile, OpenMode, SECTOR, WriteOptions};
+use fuser::{Errno, FileHandle, INodeNo, LockOwner, OpenFlags, ReplyData, ReplyWrite, WriteFlags};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// What a read and a write have in common.
@@ -18,6 +19,13 @@ pub(super) struct Transfer {
     pub(super) fh: FileHandle,
     pub(super) offset: u64,
     pub(super) flags: OpenFlags,
+    /// The kernel sends one if an application transfers data, and none for its page cache.
+    pub(super) lock_owner: Option<LockOwner>,
+}
+
+/// Whether the file is not known to lack data. Otherwise its gaps would be read as zeroes.
+pub(super) fn is_whole(file: &Arc<OpenFile>) -> bool {
+    file.check_no_lost_writes().is_ok()
 }
 
 /// Whether an O_DIRECT request covers partial sectors. Local file systems reject such requests, and QEMU relies on that to probe the
@@ -31,11 +39,11 @@ impl FuseRequest<'_> {
         if is_page { Killable::unwatched(self.watcher.count(reply)) } else { self.watcher.watch(tid, reply) }
     }
 
-    /// `is_page`: the kernel fills its page cache.
-    pub(super) fn read_data(&self, Transfer { tid, fh, offset, flags }: Transfer, size: u32, is_page: bool, reply: ReplyData) {
+    pub(super) fn read_data(&self, Transfer { tid, fh, offset, flags, lock_owner }: Transfer, size: u32, reply: ReplyData) {
+        let is_page = lock_owner.is_none();
         let is_refused = !is_page && is_misaligned(flags, offset | u64::from(size));
         let file = if is_page { self.used_file(fh) } else { self.file(fh).filter(|_| !self.failed_processes.has_thread(tid)) };
-        let Some(file) = file else { return reply.error(FAILED_HANDLE) };
+        let Some(file) = file.filter(is_whole) else { return reply.error(FAILED_HANDLE) };
         let reply = self.watch_transfer(tid, is_page, reply);
         let timer = file.inode.usage.begin(offset);
         self.fs.io.read_within_limit(&file, offset, size, is_page, move |got: Result<&[u8], FsError>| match got {
@@ -47,7 +55,7 @@ impl FuseRequest<'_> {
     }
 
     pub(super) fn write_data(&self, transfer: Transfer, ino: INodeNo, data: &[u8], write_flags: WriteFlags, reply: ReplyWrite) {
-        let Transfer { tid, fh, offset, flags } = transfer;
+        let Transfer { tid, fh, offset, flags, lock_owner } = transfer;
         let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         // Use the flags of this request: fcntl(2) may have changed those of open(2), and RWF_DSYNC applies to a single write.
         let OpenMode { sync, append, direct, .. } = OpenMode::from_flags(flags.0);
@@ -61,6 +69,12 @@ impl FuseRequest<'_> {
         let Some(file) = file else { return reply.error(FAILED_HANDLE) };
         if (is_writeback || !append) && file.is_append_only.load(Ordering::Relaxed) {
             return reply.error(Errno::EPERM);
+        }
+        if !is_writeback && !is_whole(&file) {
+            return reply.error(FAILED_HANDLE);
+        }
+        if !direct && !sync {
+            file.written_by.add(lock_owner.map(|owner| owner.0));
         }
         let kill_priv = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let options = WriteOptions { is_writeback, kill_priv, sync, direct, append: Some(append) };

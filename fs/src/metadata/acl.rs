@@ -43,7 +43,7 @@ pub fn set(tx: &mut Tx<'_>, ino: Ino, name: &[u8], acl: Option<&Acl>) -> Step<()
 }
 
 /// Whether an ACL with this name must be stored, because the permission bits cannot stand for it.
-pub(crate) fn needs_storing(name: &[u8], acl: &Acl) -> bool {
+fn needs_storing(name: &[u8], acl: &Acl) -> bool {
     name == DEFAULT || !acl.is_minimal()
 }
 

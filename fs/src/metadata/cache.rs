@@ -136,8 +136,6 @@ pub struct MetadataCache {
     /// blocks after another host has acquired the lock of the group, and a replay could overwrite the blocks of that host (the lemma in
     /// `docs/internals/recovery.md`).
     freed_dirty: BTreeMap<BlockNo, FreedBlock>,
-    /// Hosts of older releases may use the volume, so new snapshots and clones do not count their inherited blocks.
-    pub(crate) ignores_inherited: bool,
     /// Overrides the size from which a file counts as an image for undelete. The files of the simulator are tiny.
     pub(crate) min_image_bytes: Option<u64>,
     /// The name of this host, if deleted images are retained.

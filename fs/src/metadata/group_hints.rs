@@ -104,7 +104,7 @@ pub(crate) struct Counts {
     meta_room: u32,
     /// Segments that hold neither data nor metadata.
     empty_segments: u16,
-    /// The size of a complete reserve. An earlier release sends 0 for both fields.
+    /// The size of a complete reserve. Both fields are 0 if the segments have not been counted.
     reserve_segments: u16,
 }
 
@@ -189,7 +189,7 @@ impl GroupHint {
             return;
         }
         if header.version == self.header.version && !header.knows_segments() && self.header.knows_segments() {
-            // An earlier release reports less about the same header.
+            // A report without the segments says less about the same header.
             self.unreadable = false;
             return;
         }

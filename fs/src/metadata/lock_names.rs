@@ -21,9 +21,7 @@ pub enum Class {
     Group = 4,
     /// Byte-range locks of a file. Used only as a name for their queue; nothing is cached under it.
     Posix = 5,
-    /// One lock per volume: CW for a host that changes metadata, EX for a host that pauses all changes. Not taken in
-    /// lock order: an operation waits for it without any other hold.
-    MetadataChange = 6,
+    // 6 is a lock that hosts of 0.7.0 hold, and that protects nothing.
     /// One lock per volume: CW for a host that frees blocks, PR for a host that knows that the volume is full
     /// (`volume::survey`).
     Space = 7,
@@ -44,7 +42,6 @@ impl Class {
             Self::Open => "open",
             Self::Group => "group",
             Self::Posix => "posix",
-            Self::MetadataChange => "freeze",
             Self::Space => "space",
             Self::Shape => "shape",
             Self::Quota => "quota",
@@ -62,7 +59,6 @@ pub(crate) struct Rank {
     name: Name,
 }
 
-/// Earlier releases order orphan directories by their numbers. A cycle with such a host ends after `volume::LOCK_BACKOFF_TIMEOUT`.
 pub(crate) fn rank(sb: &Superblock, name: &Name) -> Rank {
     let orphan_directories = inode(sb.orphan_ino)..inode(sb.orphan_ino + u64::from(sb.slots));
     Rank { class: name.0[0], is_orphan_directory: orphan_directories.contains(name), name: *name }
@@ -73,11 +69,6 @@ fn name(class: Class, n: u64) -> Name {
     b[0] = class as u8;
     b[8..].copy_from_slice(&n.to_be_bytes());
     Name(b)
-}
-
-/// Permission to change metadata.
-pub fn metadata_change() -> Name {
-    name(Class::MetadataChange, 0)
 }
 
 /// Permission to free blocks.
@@ -133,7 +124,7 @@ pub fn posix(ino: Ino) -> Name {
 /// Returns class and number of a name; `None` if it is not a name of this file system.
 pub fn split(n: &Name) -> Option<(Class, u64)> {
     use Class::*;
-    let all = [Rename, Inode, Open, Group, Posix, MetadataChange, Space, Shape, Quota, Retention];
+    let all = [Rename, Inode, Open, Group, Posix, Space, Shape, Quota, Retention];
     let class = all.into_iter().find(|c| *c as u8 == n.0[0])?;
     Some((class, u64::from_be_bytes(n.0[8..].try_into().ok()?)))
 }

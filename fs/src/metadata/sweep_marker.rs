@@ -3,7 +3,7 @@
 //! The inode of a deleted snapshot stays in its orphan directory as a *marker*, and names the version that has taken over its blocks.
 //! That needs no free space. To everything but this module, the inode counts as freed.
 //!
-//! Invariant: a marker is only a hint. `FLAG_SWEEP` decides what is swept, so earlier releases may free a marker like any empty orphan.
+//! Invariant: a marker is only a hint. `FLAG_SWEEP` decides what is swept, so a marker may be freed like any empty orphan.
 
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::{Effect, Tx};

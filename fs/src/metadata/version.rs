@@ -144,11 +144,6 @@ fn adjust_inherited(tx: &mut Tx<'_>, ino: Ino, more: i64) -> Step<()> {
     inode::update(tx, ino, |i| i.inherited += if i.has_known_inherited() { more } else { 0 })
 }
 
-/// Whether a new version counts its inherited blocks. A quota proves that the feature level allows it, even if this host has not heard yet.
-fn counts_inherited(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
-    Ok(!tx.meta.ignores_inherited || inode::get(tx, ino)?.quota != 0)
-}
-
 /// Stores how many blocks of a version are inherited; `None`: unknown.
 pub(crate) fn set_inherited(tx: &mut Tx<'_>, ino: Ino, inherited: Option<i64>) -> Step<()> {
     let flag = if inherited.is_some() { FLAG_COUNTED } else { 0 };
@@ -409,8 +404,7 @@ pub(crate) fn start_family(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
         i.family = ino;
         i.birth = i.birth.max(1);
     })?;
-    let counts = counts_inherited(tx, ino)?;
-    set_inherited(tx, ino, counts.then_some(0))
+    set_inherited(tx, ino, Some(0))
 }
 
 /// The empty inode `target` takes the content of image `ino` and its place among the versions, and is writable. The image becomes empty. The
@@ -446,7 +440,7 @@ fn detach(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     let of_target = inode::get(tx, target)?;
     // A snapshot in another quota is charged there.
     tx.obeys_quotas |= of_target.quota != i.quota;
-    let counts = i.flags & FLAG_COUNTED != 0 || i.family == 0 && (counts_inherited(tx, ino)? || counts_inherited(tx, target)?);
+    let counts = i.flags & FLAG_COUNTED != 0 || i.family == 0;
     set_inherited(tx, target, if counts { Some(i.inherited) } else { None })?;
     replace(tx, ino, target)
 }
@@ -517,8 +511,7 @@ pub fn inherit(tx: &mut Tx<'_>, ino: Ino, from: Ino) -> Step<()> {
         i.origin = from;
         i.family = f.family(from);
     })?;
-    let counts = counts_inherited(tx, ino)? || inode::get(tx, ino)?.flags & FLAG_COUNTED != 0;
-    set_inherited(tx, ino, if counts { Some(content.blocks as i64) } else { None })?;
+    set_inherited(tx, ino, Some(content.blocks as i64))?;
     inode::update(tx, from, |f| {
         f.children += 1;
         f.successor ^= ino;

@@ -10,7 +10,6 @@ use crate::op::{Cred, S_ISGID};
 use crate::volume::Ticket;
 use luna_format::Ino;
 use luna_format::acl::{ACCESS, Acl};
-use luna_format::cluster::ACCESS_CONTROL_LEVEL;
 use luna_format::inode::PROTECTION_FLAGS;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,16 +24,9 @@ pub(crate) enum ContentChange {
 }
 
 impl Fs {
-    fn require_access_control(&self) -> Result<(), FsError> {
-        if self.has_level(ACCESS_CONTROL_LEVEL) { Ok(()) } else { Err(FsError::NotSupported("ACLs and chattr need feature level 6")) }
-    }
-
     /// Sets the ACL in the attribute `name`, or removes it. As with chmod(2), a caller outside of the file's group clears its set-group-ID bit.
     pub(crate) fn set_acl(self: &Arc<Self>, file: File, name: &[u8], value: Option<&[u8]>, caller: &Cred) -> Result<(), FsError> {
         let list = value.map(|value| Acl::decode(value).ok_or(FsError::Invalid("ACL"))).transpose()?;
-        if list.as_ref().is_some_and(|list| acl::needs_storing(name, list)) {
-            self.require_access_control()?;
-        }
         self.run(|tx| {
             acl::set(tx, file.ino, name, list.as_ref())?;
             if name == ACCESS && list.is_some() && caller.lacks_group(inode::get(tx, file.ino)?.gid) {
@@ -47,9 +39,6 @@ impl Fs {
     /// Sets the immutable and append-only flags. The kernel has checked `CAP_LINUX_IMMUTABLE`, but only against the flags that it read before,
     /// which another host may have changed since. So a change also needs root here.
     pub(crate) fn set_protection(self: &Arc<Self>, file: File, flags: u32, caller: &Cred) -> Result<(), FsError> {
-        if flags != 0 {
-            self.require_access_control()?;
-        }
         let ((), sequence) = self.volume.run_seq(|tx| {
             require_same(tx, &[file])?;
             if caller.uid != 0 && inode::get(tx, file.ino)?.flags & PROTECTION_FLAGS != flags {

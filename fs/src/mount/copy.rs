@@ -55,9 +55,11 @@ impl Fs {
         len: u64,
         may_want_more: bool,
     ) -> Result<u64, FsError> {
+        from.check_no_lost_writes()?;
         to.check_no_lost_writes()?;
         let copied = self.share_or_copy((from, at), (to, target), len, may_want_more)?;
-        // The copy has written the buffer of the target first, which may have failed.
+        // The copy has written the buffers of both files first, which may have failed.
+        from.check_no_lost_writes()?;
         to.check_no_lost_writes().map(|()| copied)
     }
 
@@ -75,7 +77,7 @@ impl Fs {
             match self.volume.until_space(|| self.share(from, to, part)) {
                 Ok(0) => {}
                 Ok(n) => return Ok(n),
-                Err(e @ FsError::Withdrawn(_)) => return Err(e),
+                Err(e @ (FsError::Withdrawn(_) | FsError::Incomplete)) => return Err(e),
                 // For example, the source is attached, or the feature level does not allow snapshots.
                 Err(error) => tracing::debug!(ino = part.source, %error, "copying the data: the files cannot share it"),
             }

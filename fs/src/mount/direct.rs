@@ -115,8 +115,9 @@ impl Fs {
     /// Prepares a file for a block device over it. Waits for other hosts.
     ///
     /// # Errors
-    /// This host has withdrawn, or the file cannot be read.
+    /// This host has withdrawn, or the file cannot be read or is marked as damaged.
     pub fn attach(&self, file: &OpenFile) -> Result<AttachedFile, FsError> {
+        self.run_reading([file.ino()], |tx| self.require_whole(tx, file.ino()))?;
         AttachedFile::new(&self.io, file)
     }
 

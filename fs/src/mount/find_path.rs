@@ -19,7 +19,7 @@ const MAX_ENTRIES: usize = 100_000;
 /// No path is deeper than this, unless damaged directories form a cycle.
 const MAX_DEPTH: usize = 2048;
 /// Entries read per transaction.
-const ENTRIES_PER_PAGE: usize = 256;
+pub(super) const ENTRIES_PER_PAGE: usize = 256;
 const SHARED: &[u8] = attribute::SHARED.as_bytes();
 
 impl Fs {

@@ -3,7 +3,7 @@
 //! The order is [`Fs::flush_caches`], [`Fs::hold_writes`], [`Fs::finish_writes`], [`HeldWrites::stop_metadata`], [`Fs::write_back_metadata`], the
 //! caller's write barrier, and [`Fs::flush_lun`]. Afterwards nothing is dirty, so this host can release its locks to readers without writing.
 //!
-//! Unlike [`Fs::pause_metadata`], this takes no cluster lock. The lock of a failed host stays blocked until its recovery, which may take any time, but
+//! This takes no cluster lock. The lock of a failed host stays blocked until its recovery, which may take any time, but
 //! each host must be able to thaw by itself.
 //!
 //! Invariant: the functions that change a state never wait, and those that wait change no state. So a host can thaw while one of them hangs.
@@ -28,13 +28,13 @@ pub struct HeldWrites(Arc<Fs>);
 impl HeldWrites {
     /// Makes changes of metadata wait as well.
     pub fn stop_metadata(&self) {
-        self.0.volume.change_gate.is_frozen.store(true, Ordering::Release);
+        self.0.volume.is_frozen.store(true, Ordering::Release);
     }
 }
 
 impl Drop for HeldWrites {
     fn drop(&mut self) {
-        self.0.volume.change_gate.is_frozen.store(false, Ordering::Release);
+        self.0.volume.is_frozen.store(false, Ordering::Release);
         self.0.io.open_gate();
     }
 }

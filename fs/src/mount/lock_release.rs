@@ -5,7 +5,6 @@
 //!   If much of its metadata is dirty, most of that is written back first, while the file is still in use.
 //! - Allocation group: write back its metadata, and make its pending frees durable.
 //! - Quota: write back its metadata.
-//! - Metadata change lock: write buffered appends, stop all changes of metadata, and make the earlier ones durable in the journal.
 //! - Space lock: write back the headers of the groups (`volume/survey.rs`).
 //!
 //! Invariant: when `downgrade` returns `Ok`, all changes under the old mode are on the LUN, and neither this host nor its kernel caches
@@ -13,14 +12,12 @@
 //! cache, never on a FUSE thread.
 
 use crate::error::FsError;
-use crate::file::io::PAUSED_ELSEWHERE;
 use crate::file::open::open_inode::OpenInode;
 use crate::metadata::lock_names::{self, Class};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::LockModes;
 use crate::mount::Fs;
 use crate::volume::Wait;
-use crate::volume::pause::CHANGES;
 use luna_dlm::{DowngradeError, Hooks, Job, Mode, Name, ValueBlock};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -35,11 +32,8 @@ const MAX_FREEING_TIME: Duration = Duration::from_millis(20);
 struct FsHooks(Weak<Fs>);
 
 impl Fs {
-    /// The hooks that the lock cache must call when locks are granted or released. Until the metadata change lock is granted, this host
-    /// changes no metadata.
+    /// The hooks that the lock cache must call when locks are granted or released.
     pub fn hooks(self: &Arc<Self>) -> Arc<dyn Hooks> {
-        self.volume.require_change_lock();
-        self.io.unbuffered_reasons.fetch_or(PAUSED_ELSEWHERE, Ordering::AcqRel);
         Arc::new(FsHooks(Arc::downgrade(self)))
     }
 }
@@ -62,22 +56,14 @@ impl Hooks for FsHooks {
         is_stuck
     }
 
-    fn granted(&self, name: &Name, from: Mode, to: Mode, value: &ValueBlock) {
+    fn granted(&self, name: &Name, from: Mode, _to: Mode, value: &ValueBlock) {
+        let Some((Class::Inode, ino)) = lock_names::split(name) else { return };
         let Some(fs) = self.0.upgrade() else { return };
-        match lock_names::split(name) {
-            Some((Class::MetadataChange, _)) if to.covers(CHANGES) => {
-                fs.volume.allow_changes();
-                fs.io.unbuffered_reasons.fetch_and(!PAUSED_ELSEWHERE, Ordering::AcqRel);
-            }
-            Some((Class::Inode, ino)) => {
-                fs.volume.follow_clock(i64::try_from(value[0]).unwrap_or(0));
-                let Some(inode) = fs.inodes.find(ino) else { return };
-                inode.granted_epoch.store(fs.volume.cluster.writer_epochs().current, Ordering::SeqCst);
-                if from == Mode::Nl {
-                    inode.invalidate();
-                }
-            }
-            _ => {}
+        fs.volume.follow_clock(i64::try_from(value[0]).unwrap_or(0));
+        let Some(inode) = fs.inodes.find(ino) else { return };
+        inode.granted_epoch.store(fs.volume.cluster.writer_epochs().current, Ordering::SeqCst);
+        if from == Mode::Nl {
+            inode.invalidate();
         }
     }
 
@@ -133,11 +119,6 @@ impl Fs {
                 }
                 Ok(None)
             }
-            Some((Class::MetadataChange, _)) if !to.covers(CHANGES) => {
-                self.io.unbuffered_reasons.fetch_or(PAUSED_ELSEWHERE, Ordering::AcqRel);
-                self.close_all_appends();
-                self.volume.stop_changes().map(|()| None)
-            }
             Some((Class::Space, _)) => self.volume.downgrade_space_lock(from, to).map(|()| None),
             _ => Ok(None),
         }
@@ -174,10 +155,7 @@ impl Fs {
             // A host that may still write, or that takes turns with another, keeps the time in memory, and the value block shows it to the others.
             // Storing it would cost a journal record, a home block and a flush for each transfer between two writers.
             // During `luna freeze`, storing it would make the other host wait for the thaw.
-            if !inode
-                .as_ref()
-                .is_some_and(|n| to == Mode::Nl && n.turns.is_over() || self.volume.change_gate.is_frozen.load(Ordering::Acquire))
-            {
+            if !inode.as_ref().is_some_and(|n| to == Mode::Nl && n.turns.is_over() || !self.volume.allows_changes()) {
                 self.io.write_mtime_on_release(ino, inode.as_deref().map(|n| &**n), &held)?;
             }
         }

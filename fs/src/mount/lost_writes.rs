@@ -1,22 +1,27 @@
-//! Marks the files that have lost buffered data, so that `luna status` names them on every host, even after a reboot.
+//! Marks the files that have lost buffered data, so that nobody takes them for whole, on any host and even after a reboot.
 //!
-//! The mark is the attribute [`LOST_WRITES`] of the file. It ends with the file or its content, or when somebody removes it. An index in the
-//! attributes of the root directory leads to the marked files. The thread that notices a loss may be releasing a lock, so both are stored later.
+//! The mark is the attribute [`LOST_WRITES`] of the file. It ends with the file or its content, or when somebody removes it. `luna status` finds
+//! the marked files through an index (`lost_writes_index.rs`). The thread that notices a loss may be releasing a lock, so both are stored later.
 //!
 //! Invariants:
-//! - A mark and its entry in the index are stored in one transaction, and an entry is removed only in one that finds no mark.
-//! - Until its mark is stored, for example on a full volume, the host that has lost the data reports the file from memory.
+//! - A marked file cannot be read, written, attached or copied. It can be opened for writing, but only to truncate it to 0 bytes: the kernel
+//!   does not pass O_TRUNC on, and truncates the file after it has opened it.
+//! - A mark enters the index in the transaction that stores it.
+//! - Until its mark is stored, for example on a full volume, the host that has lost the data treats the file as marked.
 
 use super::Fs;
-use crate::error::{FsError, Step, Stop};
+use super::lost_writes_index::{self as index, has_mark};
+use crate::error::{FsError, Step};
+use crate::file::OpenFile;
 use crate::file::open::losses::{MarkRequest, MarkingState};
 use crate::metadata::reserve::MetaUse;
 use crate::metadata::transaction::Tx;
 use crate::metadata::{inode, xattr};
 use luna_format::Ino;
-use luna_format::attribute::{LOST_WRITES, LOST_WRITES_INDEX};
+use luna_format::attribute::{LOST_WRITES, UNLISTED_FILES};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// So many paths always fit into the value of an attribute. The other files are named when these have been dealt with.
@@ -25,22 +30,39 @@ const MAX_PATH_BYTES: usize = 4096;
 /// The pause after marks could not be stored.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-fn index_entry(ino: Ino) -> Vec<u8> {
-    format!("{LOST_WRITES_INDEX}{ino}").into_bytes()
-}
-
-fn has_mark(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
-    match xattr::get(tx, ino, LOST_WRITES.as_bytes()) {
-        Ok(_) => Ok(inode::get(tx, ino)?.nlink > 0),
-        Err(Stop::Error(FsError::NoAttribute)) => Ok(false),
-        Err(stop) => Err(stop),
-    }
-}
-
 impl Fs {
     /// Whether the volume had files with lost writes when this host last knew. Never waits.
     pub fn knows_lost_writes(&self) -> bool {
         self.io.losses.knows_marks()
+    }
+
+    /// Whether the file has the mark, or is about to get it.
+    pub(crate) fn is_damaged(&self, tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
+        let generation = inode::get(tx, ino)?.generation;
+        Ok(self.io.losses.mark_request(ino).is_some_and(|request| request.generation == generation) || has_mark(tx, ino)?)
+    }
+
+    /// Refuses to use the content of a marked file.
+    pub(super) fn require_whole(&self, tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
+        if self.is_damaged(tx, ino)? { Err(FsError::Incomplete.into()) } else { Ok(()) }
+    }
+
+    /// Refuses a reader of a marked file, and makes the handle of a writer fail until the file is repaired.
+    pub(crate) fn check_damage_at_open(&self, tx: &mut Tx<'_>, file: &OpenFile) -> Step<()> {
+        let is_damaged = self.is_damaged(tx, file.ino())?;
+        file.inode.is_damaged.store(is_damaged, Ordering::Release);
+        file.was_opened_damaged.store(is_damaged, Ordering::Release);
+        if is_damaged && !file.how.write { Err(FsError::Incomplete.into()) } else { Ok(()) }
+    }
+
+    /// Fails while a file still lacks data that this host has lost, unless an fsync(2) has reported that. May wait for other hosts.
+    pub(super) fn check_no_unreported_loss(&self) -> Result<(), FsError> {
+        for ino in self.io.losses.unreported() {
+            if self.generation_if_named(ino)?.is_some() && self.run_reading([ino], |tx| self.is_damaged(tx, ino))? {
+                return Err(FsError::Lost);
+            }
+        }
+        Ok(())
     }
 
     /// The value of [`luna_format::attribute::FILES_WITH_LOST_WRITES`]. It includes the files that cannot be examined. May wait for other hosts.
@@ -52,20 +74,29 @@ impl Fs {
                 files.insert(ino);
             }
         }
-        for ino in self.indexed_files()? {
+        let index = self.read_index()?;
+        let mut is_outdated = index.needs_refill();
+        for ino in index.files {
             if files.len() == MAX_NAMED_FILES {
                 break;
             }
-            if !matches!(self.is_marked(ino), Ok(false)) {
+            if matches!(self.is_marked(ino), Ok(false)) {
+                is_outdated = true;
+            } else {
                 files.insert(ino);
-            } else if let state @ MarkingState::Idle = &mut *self.marking.lock()
-                && !self.volume.is_read_only()
-            {
-                *state = MarkingState::HasObsoleteEntries;
             }
         }
-        self.io.losses.note_listing(files.len());
+        if is_outdated
+            && !self.volume.is_read_only()
+            && let state @ MarkingState::Idle = &mut *self.marking.lock()
+        {
+            *state = MarkingState::HasOutdatedIndex;
+        }
         let paths = self.find_paths(&files);
+        if index.overflow.is_some() {
+            files.insert(UNLISTED_FILES);
+        }
+        self.io.losses.note_listing(files.len());
         let path_of = |ino| paths.get(ino).filter(|path| path.len() <= MAX_PATH_BYTES).map_or("", String::as_str);
         Ok(files.iter().flat_map(|ino| format!("{ino}:{}\0", path_of(ino)).into_bytes()).collect())
     }
@@ -75,7 +106,7 @@ impl Fs {
         let mut state = self.marking.lock();
         let is_due = match *state {
             MarkingState::Idle => !self.io.losses.unmarked().is_empty(),
-            MarkingState::HasObsoleteEntries => true,
+            MarkingState::HasOutdatedIndex => true,
             MarkingState::Running => false,
             MarkingState::PausedUntil(end) => now >= end,
         };
@@ -86,7 +117,7 @@ impl Fs {
         drop(state);
         let fs = Arc::clone(self);
         self.pool.spawn_background(move || {
-            let next = match fs.update_marks() {
+            let next = match fs.store_marks().and(fs.update_index()) {
                 Ok(()) => MarkingState::Idle,
                 Err(error) => {
                     fs.volume.log_background_error("cannot mark a file that has lost writes; trying again later", None, &error);
@@ -100,11 +131,24 @@ impl Fs {
     /// Stores the remaining marks before an unmount. May wait for other hosts.
     pub(super) fn store_loss_marks(&self) {
         if !self.io.losses.unmarked().is_empty()
-            && let Err(error) = self.update_marks()
+            && let Err(error) = self.store_marks()
         {
             let inodes: Vec<Ino> = self.io.losses.unmarked().into_keys().collect();
             tracing::error!(?inodes, %error, "cannot mark the files that have lost writes, so luna status will not name them");
         }
+    }
+
+    /// Stores the mark of this file if it waits for one. After a failure, the background job tries again. May wait for other hosts.
+    pub(super) fn store_mark_now(&self, ino: Ino) {
+        if let Some(request) = self.io.losses.mark_request(ino) {
+            let _ = self.store_mark(ino, request);
+        }
+    }
+
+    /// setxattr(2) of [`LOST_WRITES`], as when an archive with such a file is unpacked.
+    pub(crate) fn mark_on_request(&self, tx: &mut Tx<'_>, ino: Ino, value: &[u8], flags: u32) -> Step<()> {
+        xattr::set(tx, ino, LOST_WRITES.as_bytes(), value, flags)?;
+        index::add(tx, ino)
     }
 
     /// Puts an undeleted file back into the index, if it has a mark.
@@ -124,20 +168,23 @@ impl Fs {
 
     /// removexattr(2) of [`LOST_WRITES`]. It also ends a request whose mark could not be stored yet.
     pub(crate) fn unmark(&self, tx: &mut Tx<'_>, ino: Ino, request: Option<MarkRequest>) -> Step<()> {
-        let Some(request) = request else { return xattr::remove(tx, ino, LOST_WRITES.as_bytes()) };
-        xattr::remove_if_present(tx, ino, LOST_WRITES.as_bytes())?;
-        self.io.losses.end_request(ino, request);
+        if let Some(request) = request {
+            xattr::remove_if_present(tx, ino, LOST_WRITES.as_bytes())?;
+            self.io.losses.end_request(ino, request);
+        } else {
+            xattr::remove_unchecked(tx, ino, LOST_WRITES.as_bytes())?;
+        }
+        if let Some(inode) = self.inodes.find(ino) {
+            inode.is_damaged.store(false, Ordering::Release);
+        }
         Ok(())
     }
 
     /// Returns the first error, but a file that fails does not keep the others from their marks.
-    fn update_marks(&self) -> Result<(), FsError> {
+    fn store_marks(&self) -> Result<(), FsError> {
         let mut results = Vec::new();
         for (ino, request) in self.io.losses.unmarked() {
             results.push(self.store_mark(ino, request));
-        }
-        for ino in self.indexed_files()? {
-            results.push(self.remove_entry_if_obsolete(ino));
         }
         results.into_iter().collect()
     }
@@ -152,37 +199,12 @@ impl Fs {
                 }
                 tx.meta_use = MetaUse::BufferedData;
                 xattr::set_unchecked(tx, ino, LOST_WRITES.as_bytes(), b"1", 0)?;
-                xattr::set_unchecked(tx, root, &index_entry(ino), b"", 0)
+                index::add(tx, ino)
             })?;
             self.forget_attributes([ino, root]);
             self.volume.sync_all()?;
         }
         self.io.losses.end_request(ino, request);
         Ok(())
-    }
-
-    fn remove_entry_if_obsolete(&self, ino: Ino) -> Result<(), FsError> {
-        let has_name = self.generation_if_named(ino)?.is_some();
-        self.run(|tx| if has_name && has_mark(tx, ino)? { Ok(()) } else { xattr::remove_if_present(tx, tx.sb.root_ino, &index_entry(ino)) })
-    }
-
-    fn is_marked(&self, ino: Ino) -> Result<bool, FsError> {
-        Ok(self.generation_if_named(ino)?.is_some() && self.run_reading([ino], |tx| has_mark(tx, ino))?)
-    }
-
-    fn indexed_files(&self) -> Result<Vec<Ino>, FsError> {
-        let root = self.volume.sb().root_ino;
-        let names = self.run_reading([root], |tx| xattr::list(tx, root))?;
-        let inode_number = |name: &[u8]| str::from_utf8(name).ok()?.strip_prefix(LOST_WRITES_INDEX)?.parse().ok();
-        Ok(names.split(|byte| *byte == 0).filter_map(inode_number).collect())
-    }
-
-    /// `None` if the file was deleted. Its block may have any other use by now.
-    fn generation_if_named(&self, ino: Ino) -> Result<Option<u64>, FsError> {
-        match self.lookup_handle(ino) {
-            Ok(attributes) => Ok(Some(attributes.generation)),
-            Err(FsError::Stale) => Ok(None),
-            Err(error) => Err(error),
-        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-const PERIOD: Duration = Duration::from_secs(60);
+const PERIOD: Duration = Duration::from_mins(1);
 /// Misses are reported once they have lasted this many periods in a row.
 const MIN_PERIODS: u32 = 5;
 /// Fewer misses are not worth more memory, however large their share is.

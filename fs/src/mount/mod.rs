@@ -7,6 +7,7 @@ mod caches;
 mod copy;
 mod defrag;
 mod direct;
+mod durability;
 mod file_handle;
 pub(crate) mod file_identity;
 mod file_locks;
@@ -16,6 +17,7 @@ mod freeze;
 mod lock_holders;
 mod lock_release;
 mod lost_writes;
+mod lost_writes_index;
 mod mirroring;
 mod miss_trend;
 mod open_close;
@@ -51,7 +53,6 @@ pub use undelete::{RetainedImage, Undelete, UndeleteError};
 pub use writeback::Rounds;
 
 use crate::error::{FsError, Step};
-use crate::file::io::PAUSED_HERE;
 use crate::file::open::open_inode::OpenInodes;
 use crate::file::pages::Kernel;
 use crate::file::pool::Pool;
@@ -62,7 +63,6 @@ use crate::metadata::extent::StoredRun;
 use crate::metadata::orphan::Reaping;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::op::{self, Attr};
-use crate::volume::pause::PauseGuard;
 use crate::volume::{ImageEvent, ImageEvents, Listener, Ticket, Volume, Wait};
 use luna_dlm::PosixClient;
 use luna_format::retained::printable;
@@ -209,8 +209,8 @@ impl Listener for CommitObserver {
         }
     }
 
-    fn is_freeing(&self, quota: Option<luna_format::BlockNo>) -> bool {
-        self.fs.upgrade().is_some_and(|fs| fs.freeing().has_jobs_in(quota) || fs.freeing().has_delegations())
+    fn is_freeing(&self, quota: Option<luna_format::BlockNo>, except: &[Ino]) -> bool {
+        self.fs.upgrade().is_some_and(|fs| fs.freeing().may_free_in(quota, except))
     }
 
     fn is_reaping(&self, ino: Ino) -> bool {
@@ -310,41 +310,6 @@ impl Fs {
         self.volume.run(body)
     }
 
-    /// Pauses metadata changes on all hosts until the guards are dropped. Waits for the changes in progress.
-    ///
-    /// # Errors
-    /// Those of [`Volume::pause_metadata`].
-    pub fn pause_metadata(&self) -> Result<(PauseGuard<'_>, UnbufferedGuard<'_>), FsError> {
-        if self.io.unbuffered_reasons.fetch_or(PAUSED_HERE, Ordering::AcqRel) & PAUSED_HERE != 0 {
-            return Err(FsError::Invalid("the volume is already frozen"));
-        }
-        let unbuffered = UnbufferedGuard(&self.io);
-        self.close_all_appends();
-        Ok((self.volume.pause_metadata()?, unbuffered))
-    }
-
-    /// Writes and closes all append buffers; the caller has set one of the `unbuffered_reasons`, so no new one opens. Waits only for a
-    /// limited time: an array without space keeps writes waiting, and removing files needs changes of metadata.
-    fn close_all_appends(&self) {
-        let open: Vec<_> = self.inodes.all().into_iter().filter(|inode| inode.appends.end() != 0).collect();
-        for inode in &open {
-            let io = Arc::clone(&self.io);
-            let inode = Arc::clone(inode);
-            self.pool.spawn_disk(move || {
-                // Files that wait for space must not exhaust the worker threads.
-                if !io.has_stuck_appends(&inode) {
-                    io.close_appends(&inode);
-                }
-            });
-        }
-        for _ in 0..3000 {
-            if open.iter().all(|inode| inode.appends.end() == 0) {
-                return;
-            }
-            self.volume.sleep(Duration::from_millis(1));
-        }
-    }
-
     /// Writes what was appended to a file before its new name can become durable. Applications replace a file by writing a new one and
     /// renaming it, without fsync(2); after a crash, the name must not refer to an empty file.
     pub(crate) fn write_before_rename(&self, parent: Ino, name: &[u8], ticket: &Ticket) -> Result<(), FsError> {
@@ -387,11 +352,6 @@ impl Fs {
         a
     }
 
-    /// Whether the volume has at least this feature level.
-    fn has_level(&self, wanted: u32) -> bool {
-        self.volume.cluster.feature_level() >= wanted
-    }
-
     /// Invalidates all pages in the kernel after this host was evicted, so that applications read no stale data. Withdraw the volume first.
     pub fn drop_pages(&self) {
         if let Some(invalidate) = self.kernel.invalidate.get() {
@@ -423,7 +383,7 @@ impl Fs {
 
     /// What the threads that read FUSE requests have done.
     pub fn lane_counts(&self) -> LaneCounts {
-        self.io.lanes.get().map(|lanes| lanes.counts()).unwrap_or_default()
+        self.io.lanes.get().map_or_default(|lanes| lanes.counts())
     }
 
     /// Makes everything durable that applications of this host have changed.
@@ -483,15 +443,6 @@ impl Fs {
     /// Number of these bytes that [`Self::shutdown`] could not write. Call it afterwards.
     pub fn lost_bytes(&self) -> u64 {
         self.io.lost_bytes()
-    }
-}
-
-/// No appended data is buffered until this is dropped.
-pub struct UnbufferedGuard<'a>(&'a FileIo);
-
-impl Drop for UnbufferedGuard<'_> {
-    fn drop(&mut self) {
-        self.0.unbuffered_reasons.fetch_and(!PAUSED_HERE, Ordering::AcqRel);
     }
 }
 

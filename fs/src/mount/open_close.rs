@@ -6,6 +6,7 @@ use super::Fs;
 use crate::error::FsError;
 use crate::file::allocation::ahead::has_unused;
 use crate::file::open::open_inode::OpenInodeRef;
+use crate::file::open::written_by::WrittenBy;
 use crate::file::{OpenFile, OpenMode};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{LockModes, Tx};
@@ -94,6 +95,8 @@ impl Fs {
             qemu_pid: 0.into(),
             was_standing_by: false.into(),
             has_flushed: false.into(),
+            written_by: WrittenBy::default(),
+            was_opened_damaged: false.into(),
             is_unused: false.into(),
         })))
     }

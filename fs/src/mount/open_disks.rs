@@ -26,7 +26,7 @@ use std::time::Duration;
 /// How often the path of a disk is checked, because it may have been renamed.
 const LOCATE_INTERVAL: Duration = Duration::from_secs(30);
 /// The same after a search of the directories has not found it.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(300);
+const SEARCH_INTERVAL: Duration = Duration::from_mins(5);
 
 /// An application has opened an existing file. One that appends is writing a log.
 pub(crate) fn note_open(file: &OpenFile, stored: &Inode) {
@@ -175,7 +175,7 @@ impl Watched {
     }
 
     fn recall(&self, fs: &Fs, time_ns: i64) -> Note {
-        let name = self.entry.as_ref().map(|entry| entry.name.clone()).unwrap_or_default();
+        let name = self.entry.as_ref().map_or_default(|entry| entry.name.clone());
         let ancestors = self.ancestors.clone().or_else(|| former_ancestors(fs, self.entry.as_ref()?.parent));
         let is_taken = |entry: &Hint| matches!(fs.run_reading([entry.parent], |tx| dir::find(tx, entry.parent, &entry.name)), Ok(Some(_)));
         let cause = if self.entry.as_ref().is_some_and(is_taken) { Cause::Replaced } else { Cause::Deleted };

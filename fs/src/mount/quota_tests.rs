@@ -94,16 +94,16 @@ fn the_number_of_files_is_limited_too() {
     set(fs, dir, NO_LIMIT, 10);
     let made = (0..20).filter(|n| create(&hosts[n % 2].fs, dir, &n.to_string()).is_ok()).count();
     assert_eq!((made, used(fs, dir).used.files), (9, 10));
-    assert!(matches!(create(fs, dir, "one more"), Err(FsError::NoSpace)));
+    std::assert_matches!(create(fs, dir, "one more"), Err(FsError::NoSpace));
     let outside = create(fs, root, "outside").expect("create");
     let moved = |from, name: &str, to, new: &str| fs.run(|tx| op::rename(tx, from, name.as_bytes(), to, new.as_bytes(), 0));
-    assert!(matches!(moved(root, "outside", dir, "inside"), Err(FsError::NoSpace)));
+    std::assert_matches!(moved(root, "outside", dir, "inside"), Err(FsError::NoSpace));
     moved(dir, "0", root, "0").expect("a file leaves with its blocks");
     moved(root, "outside", dir, "inside").expect("and makes room for another one");
-    assert!(matches!(fs.run(|tx| op::link(tx, outside, root, b"second name")), Err(FsError::OtherQuota)));
+    std::assert_matches!(fs.run(|tx| op::link(tx, outside, root, b"second name")), Err(FsError::OtherQuota));
     mkdir(fs, root, "directory");
-    assert!(matches!(moved(root, "directory", dir, "directory"), Err(FsError::OtherQuota)));
-    assert!(matches!(create(fs, dir, "one more"), Err(FsError::NoSpace)));
+    std::assert_matches!(moved(root, "directory", dir, "directory"), Err(FsError::OtherQuota));
+    std::assert_matches!(create(fs, dir, "one more"), Err(FsError::NoSpace));
     set(fs, dir, NO_LIMIT, 11);
     create(fs, dir, "one more").expect("the limit was raised");
 }
@@ -154,8 +154,8 @@ fn quotas_are_removed_with_their_directory_or_without_it() {
     let file = create(fs, inner, "file").expect("create");
     fs.run(|tx| xattr::set(tx, file, b"user.a", b"b", 0)).expect("attribute");
     assert_eq!((used(fs, inner).used, used(fs, outer).used.files), (Amount { blocks: 1, files: 2 }, 1));
-    assert!(matches!(fs.change_quota(inner, b"remove", &|| true), Err(FsError::Busy)));
-    assert!(matches!(fs.change_quota(inner, b"join 0 0", &|| true), Err(FsError::Exists)));
+    std::assert_matches!(fs.change_quota(inner, b"remove", &|| true), Err(FsError::Busy));
+    std::assert_matches!(fs.change_quota(inner, b"join 0 0", &|| true), Err(FsError::Exists));
     let above = used(fs, outer).quota;
     fs.change_quota(file, format!("join {above} {outer}").as_bytes(), &|| true).expect("join");
     let removed = used(fs, inner).quota;
@@ -240,11 +240,11 @@ fn versions_move_between_quotas_with_what_they_own() {
     // a rollback needs another inode for a moment
     let snapshot = create(fs, dir, "snapshot").expect("create");
     fs.snapshots().create(&[(disk, snapshot)]).expect("snapshot");
-    assert!(matches!(create(fs, dir, "one more"), Err(FsError::NoSpace)));
+    std::assert_matches!(create(fs, dir, "one more"), Err(FsError::NoSpace));
     fs.snapshots().roll_back(disk, snapshot).expect("rollback");
     // a file with two names stays where it is
     fs.run(|tx| op::link(tx, disk, dir, b"second name")).expect("link");
-    assert!(matches!(fs.run(|tx| op::rename(tx, dir, b"disk", root, b"disk", 0)), Err(FsError::OtherQuota)));
+    std::assert_matches!(fs.run(|tx| op::rename(tx, dir, b"disk", root, b"disk", 0)), Err(FsError::OtherQuota));
     let quota = used(fs, other).quota;
     fs.run(|tx| op::unlink(tx, other, b"inside")).expect("unlink");
     (0..2).for_each(|_| reap(&hosts[0]));
@@ -297,10 +297,10 @@ fn directories_are_renamed_while_they_are_counted() {
     moved(seen, "b", other, "b", 0).expect("into another directory of the same quota");
     moved(seen, "c", other, "b", op::RENAME_EXCHANGE).expect("exchanged");
     assert!(matches!(moved(seen, "c", root, "c", 0), Ok(())), "it does not count for the quota yet");
-    assert!(matches!(moved(root, "c", seen, "c", 0), Err(FsError::OtherQuota)));
+    std::assert_matches!(moved(root, "c", seen, "c", 0), Err(FsError::OtherQuota));
     assert_eq!(used(fs, dir).used.files, 3);
     // the walk has seen neither of them, and all must count
-    assert!(matches!(fs.change_quota(dir, b"counted", &|| false), Err(FsError::Interrupted)));
+    std::assert_matches!(fs.change_quota(dir, b"counted", &|| false), Err(FsError::Interrupted));
     assert!(used(fs, dir).is_counting);
     fs.change_quota(dir, b"counted", &|| true).expect("counted");
     let now = used(&hosts[1].fs, dir);
@@ -379,7 +379,7 @@ fn a_failed_host_does_not_keep_the_space_of_others() {
     let (done, is_done) = mpsc::channel();
     std::thread::scope(|s| {
         s.spawn(|| done.send(fill(fs, files[0], 200)));
-        let written = is_done.recv_timeout(Duration::from_secs(60));
+        let written = is_done.recv_timeout(Duration::from_mins(1));
         drop(failed);
         assert_eq!(written, Ok(200), "it waits for the failed host, and another one has space left");
     });
@@ -394,7 +394,7 @@ fn a_request_for_more_than_the_quota_takes_nothing() {
     set(fs, dir, 100 * MIB, 100);
     let ino = create(fs, dir, "large").expect("create");
     let file = fs.open_wait(ino, libc::O_RDWR).expect("open");
-    assert!(matches!(fs.fallocate_wait(&file, 0, 0, 200 << 20), Err(FsError::NoSpace)));
+    std::assert_matches!(fs.fallocate_wait(&file, 0, 0, 200 << 20), Err(FsError::NoSpace));
     assert_eq!(used(fs, dir).used, Amount { blocks: 0, files: 2 });
     assert_eq!(fill(fs, create(fs, dir, "disk").expect("create"), 90), 90);
     fs.close(file);
@@ -427,7 +427,7 @@ fn a_range_that_cannot_be_zeroed_keeps_its_data() {
     };
     let before = used(fs, dir).used;
     for offset in [0, 5000] {
-        assert!(matches!(zero(FALLOC_ZERO_RANGE, offset, 50 << 20), Err(FsError::NoSpace)));
+        std::assert_matches!(zero(FALLOC_ZERO_RANGE, offset, 50 << 20), Err(FsError::NoSpace));
         assert!(has_only(fs, disk, 50, 7), "the data is gone, and the call has failed");
         assert_eq!(used(fs, dir).used, before);
     }
@@ -450,18 +450,4 @@ fn a_range_that_cannot_be_zeroed_keeps_its_data() {
     // the disk has all its space
     set(fs, dir, used(fs, dir).used.blocks, 100);
     assert_eq!(fill(fs, disk, 50), 50);
-}
-
-#[test]
-fn a_snapshot_is_charged_once_by_a_host_that_has_not_heard_of_the_new_feature_level() {
-    let hosts = hosts(2, |_| None);
-    let late = &hosts[1].fs;
-    hosts[1].cluster.feature_level.store(2, std::sync::atomic::Ordering::SeqCst);
-    late.follow_level();
-    let dir = mkdir(late, late.volume.sb().root_ino, "limited");
-    set(&hosts[0].fs, dir, 100 * MIB, 100);
-    let [image, snapshot] = ["image", "snapshot"].map(|name| create(late, dir, name).expect("create"));
-    assert_eq!(fill(late, image, 1), 1);
-    late.snapshots().create(&[(image, snapshot)]).expect("snapshot");
-    assert_eq!(used(late, dir).used.blocks, MIB);
 }

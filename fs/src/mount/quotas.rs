@@ -17,8 +17,6 @@ use luna_format::{BlockNo, Ino, Slot};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Feature level of a volume that can have quotas.
-const MIN_FEATURE_LEVEL: u32 = 3;
 /// Cached usage that is older than this is refreshed in the background when `df` asks for it.
 const USAGE_TTL: Duration = Duration::from_secs(2);
 /// Entries read per transaction.
@@ -92,9 +90,6 @@ impl Fs {
 
     /// Handles a write of the [`QUOTA`] attribute. A long walk through a tree ends when `should_continue` returns `false`.
     pub(crate) fn change_quota(self: &Arc<Self>, ino: Ino, command: &[u8], should_continue: &dyn Fn() -> bool) -> Result<(), FsError> {
-        if !self.has_quotas() {
-            return Err(FsError::NotSupported("quotas: the volume has a feature level below 3"));
-        }
         match QuotaRequest::parse(command).ok_or(FsError::Invalid("a command for quotas"))? {
             QuotaRequest::Limit { blocks, files } => {
                 let stored = |limit: Option<u64>| limit.map_or(NO_LIMIT, u64::cast_signed);
@@ -110,16 +105,6 @@ impl Fs {
             }
             QuotaRequest::Remove => self.remove_quota(ino),
         }
-    }
-
-    fn has_quotas(&self) -> bool {
-        self.has_level(MIN_FEATURE_LEVEL)
-    }
-
-    /// Call this when the feature level of the volume may have changed.
-    pub fn follow_level(&self) {
-        let ignores_inherited = !self.has_quotas();
-        self.volume.meta.lock().ignores_inherited = ignores_inherited;
     }
 
     /// Charges the file to this quota from now on, along with the unnamed snapshots from which it inherits blocks.
@@ -197,7 +182,7 @@ impl Fs {
     /// What `df` shows for a file, from memory if possible. `None`: the answer needs the LUN or other hosts; then ask [`Self::refresh_space`].
     pub(crate) fn space_shown(self: &Arc<Self>, ino: Ino) -> Option<SpaceShown> {
         let volume = SpaceShown::of_volume(self.volume.available());
-        if !self.has_quotas() || ino == self.volume.sb().root_ino {
+        if ino == self.volume.sb().root_ino {
             return Some(volume);
         }
         let is_degraded = self.volume.cluster.is_degraded();

@@ -132,8 +132,8 @@ fn a_quota_limit_must_be_in_range() {
     let dir = mkdir(fs, fs.volume.sb().root_ino, "limited");
     let set = |blocks: i64| fs.change_quota(dir, format!("limit {blocks} none").as_bytes(), &|| true);
     set(MAX_AMOUNT / 2 - 1).expect("the largest limit");
-    assert!(matches!(set(MAX_AMOUNT / 2), Err(FsError::Invalid(_))));
-    assert!(matches!(set(-1), Err(FsError::Invalid(_))));
+    std::assert_matches!(set(MAX_AMOUNT / 2), Err(FsError::Invalid(_)));
+    std::assert_matches!(set(-1), Err(FsError::Invalid(_)));
 }
 
 /// A write-back in every round would waste I/O, and one that waits for a full journal would stall all changes.

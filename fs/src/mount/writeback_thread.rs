@@ -181,7 +181,7 @@ mod tests {
 
         fn reaping_due(&self, _: Ino, _: crate::metadata::orphan::Reaping) {}
 
-        fn is_freeing(&self, _: Option<u64>) -> bool {
+        fn is_freeing(&self, _: Option<u64>, _: &[Ino]) -> bool {
             false
         }
 

@@ -5,7 +5,6 @@
 use super::tests::{check, check_space_of};
 use super::*;
 use crate::testkit::hosts::{ManagerChannel, run_lock_manager};
-use crate::volume::pause::CHANGES;
 use crate::volume::{NoCluster, Volume, VolumeConfig, reaper};
 use luna_dlm::{DowngradeError, Hooks, Input, LockCache, Member, Name, PosixClient, ValueBlock, View};
 use luna_fsck::mkfs::{self, MkfsOptions};
@@ -21,9 +20,6 @@ struct WriteBack(Arc<Volume>);
 
 impl Hooks for WriteBack {
     fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> Result<Option<ValueBlock>, DowngradeError> {
-        if *name == lock_names::metadata_change() {
-            return if to.covers(CHANGES) { Ok(None) } else { self.0.stop_changes().map(|()| None).map_err(Into::into) };
-        }
         if from.writes() {
             self.0.write_back(name).map_err(|e| e.to_string())?;
         }
@@ -32,11 +28,7 @@ impl Hooks for WriteBack {
         }
         Ok(None)
     }
-    fn granted(&self, name: &Name, _: Mode, to: Mode, _: &ValueBlock) {
-        if *name == lock_names::metadata_change() && to.covers(CHANGES) {
-            self.0.allow_changes();
-        }
-    }
+    fn granted(&self, _: &Name, _: Mode, _: Mode, _: &ValueBlock) {}
 }
 
 fn cluster(n: u16) -> (Arc<MemoryDisk>, Vec<Arc<Volume>>) {
@@ -60,10 +52,9 @@ fn cluster(n: u16) -> (Arc<MemoryDisk>, Vec<Arc<Volume>>) {
             queue: disk.clone(),
             journal,
             locks: locks.clone(),
-            cluster: Arc::new(NoCluster::ALL_FEATURES),
+            cluster: Arc::new(NoCluster),
             discard: true,
         });
-        vol.require_change_lock();
         locks.set_hooks(Arc::new(WriteBack(vol.clone())));
         let (me, channels) = (members[usize::from(slot)], channels.clone());
         std::thread::spawn(move || run_lock_manager(me, &locks, &PosixClient::local(), &input, &channels));
@@ -143,65 +134,6 @@ fn three_hosts_share_a_namespace() {
     }
 }
 
-/// Returns the findings of the checker for the current content of the disk.
-fn findings(disk: &MemoryDisk) -> Vec<String> {
-    let mut found = Vec::new();
-    let options = luna_fsck::check::CheckOptions::default();
-    luna_fsck::check::run(disk, &options, &mut |f| {
-        if f.severity != luna_fsck::check::Severity::Note {
-            found.push(f.to_string());
-        }
-    })
-    .unwrap();
-    found
-}
-
-/// Three hosts change names as fast as they can. Whenever one of them freezes the volume, the disk must have a
-/// consistent state that does not change. (Without a freeze, the checker finds errors; their number is printed as
-/// `live`.)
-#[test]
-fn a_frozen_volume_is_consistent_and_does_not_change() {
-    let (disk, hosts) = cluster(3);
-    let top = hosts[0].sb().root_ino;
-    let dirs = [top, hosts[1].run(|tx| mkdir(tx, top, b"d", 0o755, &Cred::default())).unwrap().ino];
-    let (mut freezes, mut changed, mut live) = (0, 0, 0);
-    std::thread::scope(|s| {
-        // The hosts work until this is dropped, also by a failed assertion.
-        let checking = Arc::new(());
-        for (h, v) in hosts.iter().enumerate() {
-            for t in 0..2 {
-                let (dirs, checking) = (&dirs, Arc::downgrade(&checking));
-                let seeds = ((h * 2 + t) as u64 + 1..).step_by(6).take_while(move |_| checking.strong_count() > 0);
-                s.spawn(move || seeds.for_each(|seed| drop(work(v, seed, dirs, 50))));
-            }
-        }
-        let mut before = None;
-        while changed < 20 {
-            live += usize::from(!findings(&disk).is_empty());
-            let frozen = hosts[freezes % 3].pause_metadata().unwrap();
-            assert_eq!(hosts[freezes % 3].pause_metadata().err().map(|e| e.errno()), Some(libc::EINVAL), "only one freeze at a time");
-            let journals = || hosts.iter().map(|v| journal_of(v, &disk)).collect::<Vec<_>>();
-            let now = journals();
-            assert_eq!(findings(&disk), Vec::<String>::new(), "freeze {freezes}");
-            assert_eq!(now, journals(), "no host commits during a freeze");
-            drop(frozen);
-            changed += usize::from(before.replace(now.clone()) != Some(now));
-            freezes += 1;
-            assert!(freezes < 10_000, "the hosts have changed something before only {changed} freezes");
-        }
-    });
-    println!("{freezes} freezes, {changed} with changes before them; {live} checks without a freeze found errors");
-    assert_eq!(findings(&disk), Vec::<String>::new());
-}
-
-/// Sequence number of the newest record in the journal of a host.
-fn journal_of(v: &Volume, disk: &MemoryDisk) -> u64 {
-    let proof = luna_journal::ReplayProof::FirstMount;
-    let plan = luna_journal::plan(disk, [7; 16], v.sb().journal_region(v.slot), v.sb().homes(), v.slot, proof).unwrap();
-    luna_journal::inspect(disk, [7; 16], v.sb().journal_region(v.slot), v.slot).unwrap().tail_sequence + plan.records()
-}
-
-/// A change that is running when another host freezes the volume completes first. Later changes wait for the thaw.
 #[test]
 fn changes_wait_for_the_thaw_and_reads_do_not() {
     let (_disk, hosts) = cluster(2);
@@ -209,23 +141,24 @@ fn changes_wait_for_the_thaw_and_reads_do_not() {
     let make = |v: &Volume, n: u8| v.run(|tx| create(tx, top, &[b'f', n + 1], 0o600, 0, &Cred::default()).map(|_| ()));
     make(&hosts[0], 0).unwrap();
     make(&hosts[1], 1).unwrap();
-    for freezer in [0, 1] {
-        let frozen = hosts[freezer].pause_metadata().unwrap();
-        std::thread::scope(|s| {
-            let (sender, made) = channel();
-            for (n, v) in hosts.iter().enumerate() {
-                let sender = sender.clone();
-                s.spawn(move || sender.send(make(v, (10 + 2 * freezer + n) as u8)).unwrap());
-                assert_eq!(v.run(|tx| lookup(tx, top, &[b'f', 1])).unwrap().nlink, 1, "reads continue");
-            }
-            assert!(made.recv_timeout(std::time::Duration::from_millis(50)).is_err(), "no file is created");
-            drop(frozen);
-            for _ in &hosts {
-                made.recv().unwrap().unwrap();
-            }
-        });
+    let set_frozen = |v: &Volume, is_frozen| v.is_frozen.store(is_frozen, std::sync::atomic::Ordering::Release);
+    for v in &hosts {
+        set_frozen(v, true);
     }
-    assert_eq!(check(&hosts[0]).len(), 6, "all six files were created");
+    std::thread::scope(|s| {
+        let (sender, made) = channel();
+        for (n, v) in (10..).zip(&hosts) {
+            let sender = sender.clone();
+            s.spawn(move || sender.send(make(v, n)).unwrap());
+            assert_eq!(v.run(|tx| lookup(tx, top, &[b'f', 1])).unwrap().nlink, 1, "reads continue");
+        }
+        assert!(made.recv_timeout(std::time::Duration::from_millis(50)).is_err(), "no file is created");
+        for v in &hosts {
+            set_frozen(v, false);
+            made.recv().unwrap().unwrap();
+        }
+    });
+    assert_eq!(check(&hosts[0]).len(), 4, "all four files were created");
 }
 
 #[test]

@@ -63,7 +63,7 @@ pub(super) fn check(v: &Volume) -> BTreeMap<Ino, u32> {
         let listed = ok(v, |tx| dir::list(tx, ino, 0, usize::MAX));
         assert_eq!(i.entries, listed.len() as u64, "entries of {ino}");
         assert_eq!(i.size, listed.iter().map(|l| luna_format::dir::record_bytes(l.name.len()) as u64).sum::<u64>());
-        assert!(listed.windows(2).all(|w| (w[0].hash, &w[0].name) < (w[1].hash, &w[1].name)), "order of {ino}");
+        assert!(listed.array_windows().all(|[left, right]| (left.hash, &left.name) < (right.hash, &right.name)), "order of {ino}");
         let mut subdirs = 0;
         for l in listed {
             assert_eq!(ok(v, |tx| dir::find(tx, ino, &l.name)), Some(l.target));

@@ -12,7 +12,6 @@ use luna_dlm::posix::Op;
 use luna_dlm::{
     Core, Input, Job, LockCache, Member, Mode, Name, Output, PosixClient, PosixRequester, Requester, Threads, ValueBlock, View,
 };
-use luna_format::cluster::FEATURE_LEVEL;
 use luna_format::{BLOCK_U64, Ino};
 use luna_fsck::mkfs::{self, MkfsOptions};
 use luna_journal::Journal;
@@ -21,7 +20,7 @@ use luna_lun::{Disk, Durability, Geometry, InlineQueue, LunError};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
@@ -176,6 +175,9 @@ impl Disk for HostDisk {
         }
         self.write_zeroes(offset, len)
     }
+    fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::SeqCst)
+    }
 }
 
 pub(crate) struct Host {
@@ -239,8 +241,7 @@ pub(crate) fn hosts(n: u16, runtime: impl Fn(u16) -> Option<Arc<dyn Runtime>>) -
         let disk: Arc<dyn Disk> = tap.clone();
         let journal = Journal::open(disk.clone(), VOLUME, sb.journal_region(slot), slot, 1).expect("journal");
         let queue = Arc::new(InlineQueue::new(disk.clone()));
-        let cluster =
-            Arc::new(FakeCluster { feature_level: FEATURE_LEVEL.into(), newest_failure: 0.into(), writer_epochs: Mutex::default() });
+        let cluster = Arc::new(FakeCluster { newest_failure: 0.into(), writer_epochs: Mutex::default() });
         let parts = VolumeConfig {
             sb,
             id: VOLUME,
@@ -282,7 +283,6 @@ pub(crate) fn until_wanted(fs: &Fs, ino: Ino) {
 
 /// A cluster whose answers the test sets.
 pub(crate) struct FakeCluster {
-    pub(crate) feature_level: AtomicU32,
     pub(crate) newest_failure: AtomicU64,
     pub(crate) writer_epochs: Mutex<WriterEpochs>,
 }
@@ -290,10 +290,6 @@ pub(crate) struct FakeCluster {
 impl Cluster for FakeCluster {
     fn report_at_writer(&self, _image: Ino, _file: Ino, _name: &[u8]) -> Option<Vec<u8>> {
         None
-    }
-
-    fn feature_level(&self) -> u32 {
-        self.feature_level.load(Ordering::SeqCst)
     }
 
     fn is_degraded(&self) -> bool {

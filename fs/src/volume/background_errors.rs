@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+const REPEAT_INTERVAL: Duration = Duration::from_mins(5);
 /// The number of different failures that are logged within that interval.
 const MAX_LOGGED: usize = 100;
 

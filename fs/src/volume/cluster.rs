@@ -3,7 +3,6 @@
 //! Every volume is created with a [`Cluster`], and the trait has no default methods, so no check can be disabled by omission.
 
 use luna_format::Ino;
-use luna_format::cluster::FEATURE_LEVEL;
 
 /// The epochs that writers store in inodes (`file/open/writer_epoch.rs`). Both are 0 on a volume whose hosts resume no files.
 #[derive(Clone, Copy, Debug, Default)]
@@ -17,9 +16,6 @@ pub struct WriterEpochs {
 /// The cluster in which a volume is mounted. Any thread may call these methods. Only [`Self::detach_idle`] and
 /// [`Self::report_at_writer`] may wait for another host.
 pub trait Cluster: Send + Sync {
-    /// The current feature level of the volume.
-    fn feature_level(&self) -> u32;
-
     /// Whether a host is being recovered or the LUN is unreachable, so that lock requests may take long.
     fn is_degraded(&self) -> bool;
 
@@ -50,23 +46,11 @@ pub trait Cluster: Send + Sync {
 
 /// Stands in for the cluster if a volume has no membership, as on a standalone mount.
 #[derive(Clone, Copy, Debug)]
-pub struct NoCluster {
-    /// The feature level, which never changes.
-    pub feature_level: u32,
-}
-
-impl NoCluster {
-    /// Allows every feature of this release.
-    pub const ALL_FEATURES: Self = Self { feature_level: FEATURE_LEVEL };
-}
+pub struct NoCluster;
 
 impl Cluster for NoCluster {
     fn report_at_writer(&self, _image: Ino, _file: Ino, _name: &[u8]) -> Option<Vec<u8>> {
         None
-    }
-
-    fn feature_level(&self) -> u32 {
-        self.feature_level
     }
 
     fn is_degraded(&self) -> bool {

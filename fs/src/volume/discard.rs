@@ -164,7 +164,7 @@ mod tests {
     use std::time::Duration;
 
     /// Time limit, reached only if the test fails.
-    const LONG: Duration = Duration::from_secs(60);
+    const LONG: Duration = Duration::from_mins(1);
 
     #[test]
     fn a_discard_delays_only_the_release_of_its_own_group() {

@@ -3,6 +3,7 @@
 use super::retention::state::Purpose;
 use super::space_wait::Wanted;
 use crate::error::FsError;
+use crate::metadata::transaction::LockModes;
 use crate::volume::Volume;
 use luna_format::superblock::Superblock;
 use std::sync::atomic::Ordering;
@@ -102,7 +103,7 @@ impl Volume {
         }
         self.refresh_free_space()?;
         if !is_enough() && self.may_gain_space(Wanted::FreeBlocks(blocks)) {
-            self.wait_for_removed_files(Wanted::FreeBlocks(blocks))?;
+            self.wait_for_removed_files(Wanted::FreeBlocks(blocks), &LockModes::new())?;
             self.refresh_free_space()?;
         }
         Ok(is_enough() || self.retention().may_have_images() && self.retention().free_until(blocks, purpose)?)

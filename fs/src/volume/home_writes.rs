@@ -219,6 +219,6 @@ mod tests {
         let writes = HomeWrites::new(vec![DirtyBlock { block: 7, image: Arc::new(Block::zeroed()), sequence: 1 }]);
         let answer = Arc::new(Answer::default());
         writes.submit_and_poll(&DesertedQueue::default(), vec![Request { run: 0, answer: Arc::clone(&answer) }]);
-        assert!(matches!(answer.take_within(None, Duration::ZERO), Some(Ok(()))));
+        std::assert_matches!(answer.take_within(None, Duration::ZERO), Some(Ok(())));
     }
 }

@@ -18,7 +18,7 @@ const MAX_NAMED_EVICTIONS: u32 = 3;
 /// The same for errors of defragmentation.
 const MAX_NAMED_FAILURES: u32 = 3;
 /// One more image may be named after this time. It is also the shortest time between two counts.
-const INTERVAL: Duration = Duration::from_secs(15 * 60);
+const INTERVAL: Duration = Duration::from_mins(15);
 /// A count is reported once no image was deleted for this long, so that one `rm -r` results in one count.
 const QUIET: Duration = Duration::from_secs(2);
 

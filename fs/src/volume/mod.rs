@@ -4,6 +4,7 @@
 //! pauses, freeing orphans, free space.
 
 mod background_errors;
+mod change_gate;
 pub mod checkpoint;
 mod clock;
 mod cluster;
@@ -17,7 +18,6 @@ mod image_events;
 mod lock_wait;
 mod news;
 mod parallel;
-pub mod pause;
 mod quota;
 mod read_ahead;
 pub mod reaper;
@@ -51,7 +51,7 @@ pub use survey::refresh_hints;
 pub(crate) use ticket::{Abandonable, Ticket};
 pub use trim::Trimmed;
 
-use crate::error::{FsError, Step, Stop};
+use crate::error::FsError;
 use crate::metadata::cache::MetadataCache;
 use crate::metadata::transaction::Effect;
 use crate::metadata::{change_time, lock_names};
@@ -63,7 +63,7 @@ use luna_lun::latency::Latency;
 use luna_lun::{DataQueue, Disk, InlineQueue, Turn};
 use luna_sys::Workers;
 use parking_lot::{Mutex, RwLock};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -101,8 +101,8 @@ pub(crate) trait Listener: Send + Sync {
     /// Whether that is in progress.
     fn is_reaping(&self, ino: luna_format::Ino) -> bool;
 
-    /// Whether anything is being freed in the background, in this quota or else on the whole volume.
-    fn is_freeing(&self, quota: Option<luna_format::BlockNo>) -> bool;
+    /// Whether anything is being freed in the background, in this quota or else on the whole volume. The files `except` do not count.
+    fn is_freeing(&self, quota: Option<luna_format::BlockNo>, except: &[luna_format::Ino]) -> bool;
 }
 
 /// Maximum number of requests of one call in flight. Fewer than the connections of an NBD client, so that journal records and other reads of
@@ -133,25 +133,6 @@ pub struct VolumeConfig {
     pub cluster: Arc<dyn Cluster>,
     /// Whether to discard freed blocks on the LUN.
     pub discard: bool,
-}
-
-/// Whether this host may change metadata. The flags are set before the metadata mutex is taken, and read under it.
-#[derive(Default)]
-pub(crate) struct ChangeGate {
-    /// This host does not have the lock for changing metadata.
-    pub(crate) lock_missing: AtomicBool,
-    /// This host has paused metadata changes.
-    pub(crate) is_paused_here: AtomicBool,
-    /// This host takes part in `luna freeze` (`mount/freeze.rs`).
-    pub(crate) is_frozen: AtomicBool,
-}
-
-impl ChangeGate {
-    /// Returns `Stop::ChangesBlocked` if operations must not change metadata now.
-    pub(crate) fn check_allowed(&self) -> Step<()> {
-        let is_blocked = [&self.is_paused_here, &self.lock_missing, &self.is_frozen].iter().any(|flag| flag.load(Ordering::Acquire));
-        if is_blocked { Err(Stop::ChangesBlocked) } else { Ok(()) }
-    }
 }
 
 /// A mounted volume. All threads of the host share it.
@@ -194,7 +175,8 @@ pub struct Volume {
     unflushed: unflushed::UnflushedWrites,
     /// A thread that discards freed blocks is queued or running.
     pub(crate) is_discarding: AtomicBool,
-    pub(crate) change_gate: ChangeGate,
+    /// Changes of metadata must wait. The flag is set before the metadata mutex is taken, and read under it.
+    pub(crate) is_frozen: AtomicBool,
     listener: OnceLock<Arc<dyn Listener>>,
     withdrawn: OnceLock<String>,
     pub(crate) last_ns: AtomicI64,
@@ -255,7 +237,7 @@ impl Volume {
         let journal = Journal::open(Arc::clone(&disk), id, sb.journal_region(slot), slot, incarnation)?;
         let queue = Arc::new(InlineQueue::new(Arc::clone(&disk)));
         let locks = LockCache::local();
-        let cluster = Arc::new(NoCluster::ALL_FEATURES);
+        let cluster = Arc::new(NoCluster);
         Ok(Self::new(VolumeConfig { sb, id, slot, epoch: incarnation, disk, queue, journal, locks, cluster, discard: true }))
     }
 
@@ -299,7 +281,7 @@ impl Volume {
             zeroing: Turn::new((), waiter),
             unflushed: unflushed::UnflushedWrites::new(),
             is_discarding: AtomicBool::new(false),
-            change_gate: ChangeGate::default(),
+            is_frozen: AtomicBool::new(false),
             listener: OnceLock::new(),
             withdrawn: OnceLock::new(),
             last_ns: AtomicI64::new(0),

@@ -22,19 +22,19 @@ const EXHAUSTED_TTL: Duration = Duration::from_secs(1);
 const MAX_LOCK_ATTEMPTS: u32 = 20;
 
 impl Volume {
-    /// Like [`Self::collect_or_wait`], and then gives up the retained images of the quota. `holds_files`: the operation's caller keeps locks.
+    /// Like [`Self::collect_or_wait`], and then gives up the retained images of the quota. `given`: the locks that the caller keeps.
     pub(super) fn find_quota_space(
         &self,
         shortfall: QuotaShortfall,
         tries: &mut u32,
         retained: &mut Shortage,
-        holds_files: bool,
+        given: &LockModes,
     ) -> Result<(), FsError> {
         if *tries == 0 {
             retained.seen_changes = self.retention().change_count();
         }
-        match self.collect_or_wait(shortfall.quota, tries) {
-            Err(FsError::NoSpace) if self.retention().relieve_or_wait(retained, Some(shortfall), holds_files)? => {
+        match self.collect_or_wait(shortfall.quota, tries, given) {
+            Err(FsError::NoSpace) if self.retention().relieve_or_wait(retained, Some(shortfall), !given.is_empty())? => {
                 *tries = 0;
                 *self.full_quota.lock() = None;
                 Ok(())
@@ -47,14 +47,14 @@ impl Volume {
     ///
     /// # Errors
     /// `NoSpace`: the quota is used up.
-    fn collect_or_wait(&self, quota: BlockNo, tries: &mut u32) -> Result<(), FsError> {
+    fn collect_or_wait(&self, quota: BlockNo, tries: &mut u32, given: &LockModes) -> Result<(), FsError> {
         let is_full = |(full, since): (BlockNo, Duration)| full == quota && self.monotonic().saturating_sub(since) < EXHAUSTED_TTL;
         *tries += 1;
         match *tries {
             1 if self.full_quota.lock().is_some_and(is_full) && !self.may_gain_space(Wanted::Quota(quota)) => return Err(FsError::NoSpace),
             1 if self.collect_quota(quota, Wait::No)? => return Ok(()),
             1 | 2 => {}
-            3 if self.may_gain_space(Wanted::Quota(quota)) => self.wait_for_removed_files(Wanted::Quota(quota))?,
+            3 if self.may_gain_space(Wanted::Quota(quota)) => self.wait_for_removed_files(Wanted::Quota(quota), given)?,
             _ => {
                 *self.full_quota.lock() = Some((quota, self.monotonic()));
                 return Err(FsError::NoSpace);

@@ -114,7 +114,7 @@ pub(super) fn run_exclusively<T>(vol: &Volume, ino: Ino, mut body: impl FnMut(&m
         }
         drop(hold);
         vol.run_with(&mut needs, Wait::Yes, |_| Ok(()))?;
-        vol.wait_until_changes_allowed()?;
+        vol.wait_until_changes_allowed();
         vol.sleep(Duration::from_millis(attempt));
     }
     // Other hosts need the same locks all the time. The next sweep tries again.

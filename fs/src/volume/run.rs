@@ -206,7 +206,7 @@ impl Volume {
         let mut quota_tries = 0;
         let mut shortage = None;
         let mut retained = Shortage::default();
-        let allowed = || self.change_gate.check_allowed().and_then(|()| ticket.pin().map_err(Stop::from));
+        let allowed = || self.check_changes_allowed().and_then(|()| ticket.pin().map_err(Stop::from));
         for attempt in 0..MAX_RUNS {
             self.check_active()?;
             if wait != Wait::Yes && attempt == MAX_NONBLOCKING_RUNS {
@@ -234,7 +234,7 @@ impl Volume {
             match stop {
                 Stop::Full if wait == Wait::Yes && surveyed && !waited && self.should_wait_for_files(given, shortage.is_some()) => {
                     release_groups(&mut held, needs);
-                    self.wait_for_removed_files(Wanted::SomeBlocks)?;
+                    self.wait_for_removed_files(Wanted::SomeBlocks, given)?;
                     survey = None;
                     waited = true;
                 }
@@ -260,9 +260,9 @@ impl Volume {
                 Stop::Full | Stop::Quota(_) if wait != Wait::Yes => return Ok(RunResult::WouldWait),
                 Stop::Quota(shortfall) => {
                     release_groups(&mut held, needs);
-                    self.find_quota_space(shortfall, &mut quota_tries, &mut retained, !given.is_empty())?;
+                    self.find_quota_space(shortfall, &mut quota_tries, &mut retained, given)?;
                 }
-                Stop::ChangesBlocked if wait != Wait::Yes && !self.may_change_now() => return Ok(RunResult::WouldWait),
+                Stop::ChangesBlocked if wait != Wait::Yes && !self.allows_changes() => return Ok(RunResult::WouldWait),
                 Stop::ChangesBlocked if wait != Wait::Yes => {}
                 Stop::Zero { start, len } => shortage = self.zero_unless_lun_full(start, len)?,
                 Stop::Lock(name, _) if given.contains_key(&name) => return Err(FsError::Invalid("the lock of the caller is too weak")),
@@ -281,7 +281,7 @@ impl Volume {
                 }
                 Stop::ChangesBlocked => {
                     drop(std::mem::take(&mut held));
-                    self.wait_until_changes_allowed()?;
+                    self.wait_until_changes_allowed();
                 }
             }
         }
@@ -315,14 +315,8 @@ impl Volume {
         FsError::NoSpace
     }
 
-    /// Requests permission to change metadata. If this host is the master of the lock, it is granted during this call.
-    fn may_change_now(&self) -> bool {
-        self.request_change_lock();
-        self.change_gate.check_allowed().is_ok()
-    }
-
-    /// Runs an operation with locks that the caller already holds, and takes no other locks. A metadata pause does not stop it, because the
-    /// pause may wait until the caller releases these locks.
+    /// Runs an operation with locks that the caller already holds, and takes no other locks. A freeze does not stop it, because another host
+    /// may be waiting until the caller releases these locks.
     pub fn run_under<T>(&self, lock_modes: &LockModes, mut body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Result<T, FsError> {
         let mut value = None;
         self.run_under_until_done(lock_modes, &mut |tx| body(tx).map(|v| value = Some(v)))?;

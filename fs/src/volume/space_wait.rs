@@ -2,7 +2,9 @@
 
 use super::Volume;
 use crate::error::FsError;
-use luna_format::BlockNo;
+use crate::metadata::lock_names::{self, Class};
+use crate::metadata::transaction::LockModes;
+use luna_format::{BlockNo, Ino};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
@@ -30,14 +32,20 @@ pub(super) enum Wanted {
 }
 
 impl Volume {
-    /// Whether this host's queue (`mount/freeing`) has work that may help.
-    pub(super) fn has_queued_space(&self, wanted: Wanted) -> bool {
+    /// Whether this host's queue (`mount/freeing`) has work that may help, apart from that on the files `except`.
+    pub(super) fn has_queued_space(&self, wanted: Wanted, except: &[Ino]) -> bool {
         let quota = if let Wanted::Quota(quota) = wanted { Some(quota) } else { None };
-        self.listener.get().is_some_and(|listener| listener.is_freeing(quota))
+        self.listener.get().is_some_and(|listener| listener.is_freeing(quota, except))
+    }
+
+    /// The files that the queue cannot lock before the caller releases `given`, because another host has asked for them first.
+    fn files_blocked_by(&self, given: &LockModes) -> Vec<Ino> {
+        let contested = given.iter().filter(|(name, mode)| self.locks.try_hold(name, **mode).is_none());
+        contested.filter_map(|(name, _)| lock_names::split(name)).filter(|(class, _)| *class == Class::Inode).map(|(_, ino)| ino).collect()
     }
 
     fn is_freeing_own(&self, wanted: Wanted) -> bool {
-        self.removed.queued.load(Ordering::Acquire) > self.removed.done.load(Ordering::Acquire) || self.has_queued_space(wanted)
+        self.removed.queued.load(Ordering::Acquire) > self.removed.done.load(Ordering::Acquire) || self.has_queued_space(wanted, &[])
     }
 
     /// Whether such space may become free soon.
@@ -49,11 +57,11 @@ impl Volume {
             || self.locks.is_shared() && !is_recent(&self.removed.remote_wait_ns)
     }
 
-    /// Waits until the removed files are gone, or the queue has freed enough of them.
-    pub(super) fn wait_for_removed_files(&self, wanted: Wanted) -> Result<(), FsError> {
+    /// Waits until the removed files are gone, or the queue has freed enough of them. `given`: the locks that the caller keeps meanwhile.
+    pub(super) fn wait_for_removed_files(&self, wanted: Wanted, given: &LockModes) -> Result<(), FsError> {
         if !self.is_freeing_own(wanted) {
             self.poll(REMOTE_WAIT, || false)?;
-        } else if self.wait_for_own(wanted)? {
+        } else if self.wait_for_own(wanted, given)? {
             return Ok(());
         } else {
             self.removed.own_wait_ns.store(self.now_ns(), Ordering::Release);
@@ -63,7 +71,7 @@ impl Volume {
     }
 
     /// Returns `false` after a timeout.
-    fn wait_for_own(&self, wanted: Wanted) -> Result<bool, FsError> {
+    fn wait_for_own(&self, wanted: Wanted, given: &LockModes) -> Result<bool, FsError> {
         let files = self.removed.queued.load(Ordering::Acquire);
         let enough_blocks = match wanted {
             Wanted::SomeBlocks => self.free_data_blocks() + BLOCKS_FOR_ONE_WRITE,
@@ -72,7 +80,8 @@ impl Volume {
         };
         let is_over = || {
             let has_queued_all = self.removed.done.load(Ordering::Acquire) >= files;
-            has_queued_all && (!self.has_queued_space(wanted) || self.free_data_blocks() >= enough_blocks)
+            let may_free_more = self.has_queued_space(wanted, &self.files_blocked_by(given));
+            has_queued_all && (!may_free_more || self.free_data_blocks() >= enough_blocks)
         };
         self.removed.note_shortage(self.monotonic());
         for _ in 0..MAX_OWN_WAITS {

@@ -116,8 +116,8 @@ mod tests {
             op::mkdir(tx, root, b"new", 0o755, &Cred::default())?;
             Ok(request.abandon())
         });
-        assert!(matches!(ran, Err(FsError::Interrupted)));
-        assert!(matches!(volume.run(|tx| op::lookup(tx, root, b"new")), Err(FsError::NotFound)));
+        std::assert_matches!(ran, Err(FsError::Interrupted));
+        std::assert_matches!(volume.run(|tx| op::lookup(tx, root, b"new")), Err(FsError::NotFound));
     }
 
     #[test]
@@ -132,8 +132,8 @@ mod tests {
         let waiter = std::thread::spawn(move || {
             volume.run_for(&ticket, &LockModes::new(), &mut Needs::from([(name, Mode::Ex)]), Wait::Yes, |_| Ok(()))
         });
-        luna_wait::wait_until("the thread is free", Duration::from_secs(60), || waiter.is_finished()).expect("ends");
-        assert!(matches!(waiter.join(), Ok(Err(FsError::Interrupted))));
+        luna_wait::wait_until("the thread is free", Duration::from_mins(1), || waiter.is_finished()).expect("ends");
+        std::assert_matches!(waiter.join(), Ok(Err(FsError::Interrupted)));
         drop(hold);
         hosts[0].fs.run(|tx| op::mkdir(tx, root, b"first", 0o755, &Cred::default())).expect("mkdir");
         hosts[1].fs.run(|tx| op::mkdir(tx, root, b"second", 0o755, &Cred::default())).expect("the late grant keeps no hold");

@@ -7,6 +7,7 @@
 use super::space_wait::Wanted;
 use crate::error::FsError;
 use crate::metadata::alloc::unused;
+use crate::metadata::transaction::LockModes;
 use crate::volume::Volume;
 use luna_format::BLOCK_U64;
 use luna_format::ag::SEGMENT_BLOCKS;
@@ -37,7 +38,7 @@ impl Volume {
             // Wait for files that were just removed, first on this host and then on the others.
             for _ in 0..2 {
                 if self.may_gain_space(Wanted::FreeBlocks(u64::MAX)) {
-                    self.wait_for_removed_files(Wanted::FreeBlocks(u64::MAX))?;
+                    self.wait_for_removed_files(Wanted::FreeBlocks(u64::MAX), &LockModes::new())?;
                 }
             }
             self.reclaim_all()?;

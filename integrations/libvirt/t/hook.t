@@ -296,28 +296,6 @@ subtest 'only the migration itself counts as incoming' => sub {
     }
 };
 
-subtest 'a daemon of the previous release' => sub {
-    start_again();
-    put("$dir/devices/old");
-    ok(!hook('vm1', 'prepare', disk($web)) && !devices(), 'its devices need error_policy');
-    like($message, qr/unmount and mount.*error_policy='stop'/, 'the message');
-    my $disk = disk($web, driver => "$pauses discard='unmap'");
-    put("$dir/bin/sleep", qq(#!/bin/sh\n[ "\$1" != infinity ] && exec /bin/sleep 0.01\n));
-    chmod(0755, "$dir/bin/sleep");
-    local $ENV{PATH} = "$dir/bin:$ENV{PATH}";
-    ok(hook('vm1', 'prepare', $disk), 'a start, with a sleep that cannot hold a lock') or diag($message);
-    ok(is_refused(), 'a second start is refused');
-    kill('KILL', content("$dir/records/vm1.lock") =~ s/\n//r);
-    system('flock', $web, 'true');
-    ok(hook('vm1', 'reconnect', $disk) && is_refused(), 'a restart of libvirt replaces a holder that was killed');
-    put("$dir/records/vm3.lock", "0\n");
-    ok(hook('vm3', 'reconnect', disk("$dir/vms/missing.raw")) && hook('vm3', 'release'), 'that never fails');
-    ok(hook_with_xml('vm2', 'prepare', announce()), 'a migration shares the disk');
-    hook($_, 'release') for qw(vm1 vm2);
-    is(system('flock', '-w', 20, $web, 'true'), 0, 'the lock ends with the domains');
-    nothing_is_left();
-};
-
 subtest 'a device that is open, and one that is gone' => sub {
     start_again();
     hook('vm1', 'prepare', disk($web), disk($data));

@@ -267,8 +267,7 @@ subtest 'drives that get the file' => sub {
 };
 
 subtest 'the file after any failure' => sub {
-    my $upgrade = 'upgrade it, and mount the volume again';
-    my %reasons = (slow => 'multipath does not queue I/O', old => $upgrade, previous => $upgrade, 'no-node' => 'made no device');
+    my %reasons = (slow => 'multipath does not queue I/O', 'no-node' => 'made no device');
     for my $case (sort keys %reasons) {
         start_again();
         put("devices/$case");
@@ -288,14 +287,6 @@ subtest 'a failed query does not mean that there is no device' => sub {
     like($warnings, qr/cannot tell whether .* is attached: .*does not reply/, 'a stop warns');
     ok(!eval { $plugin->volume_resize($scfg, 'vms', $disk, 2 << 20, 1); 1 }, 'QEMU is not told of a size that the device lacks');
     ok(!eval { $plugin->free_image('vms', $scfg, $disk); 1 } && -e $path, 'the image is not deleted under its device');
-};
-
-subtest 'a rollback with a release that cannot check other nodes' => sub {
-    start_again();
-    $plugin->volume_snapshot($scfg, 'vms', $disk, 's1');
-    put('devices/previous');
-    ok($plugin->volume_rollback_is_possible($scfg, 'vms', $disk, 's1'), 'remains possible');
-    like($warnings, qr/cannot check whether another node uses/, 'with a warning');
 };
 
 subtest 'the filter of LVM' => sub {

@@ -50,7 +50,7 @@ END {
 open(my $lun, '>', "$dir/lun") or die "cannot create a LUN - $!\n";
 truncate($lun, 4 << 30) or die "cannot create a LUN - $!\n";
 close($lun);
-run("$luna mkfs -N 2 --compatible --yes $dir/lun >$dir/log");
+run("$luna mkfs -N 2 --undelete off --yes $dir/lun >$dir/log");
 for my $host ('a', 'b') {
     mkdir("$dir/$host") or die "cannot create a directory - $!\n";
     ok(!defined($plugin->status('vms', { path => "$dir/$host" }, {})), 'offline before the mount');
@@ -63,14 +63,16 @@ $plugin->activate_storage('vms', $_, {}) for @hosts;
 is(($plugin->status('vms', $hosts[1], {}))[3], 1, 'online');
 is($plugin->get_identity($hosts[0], 'vms'), $plugin->get_identity($hosts[1], 'vms'), 'one identity on all hosts');
 
-my $disk = $plugin->alloc_image('vms', $hosts[0], 100, 'raw', undef, 1024);
-ok(!eval { $plugin->volume_snapshot($hosts[0], 'vms', $disk, 's1'); 1 }, 'a volume for older hosts has no snapshots');
-like($@, qr/luna tune \S+ level=2/, 'the message says what to do');
-run("$luna tune $dir/a level=6 >$dir/log");
-$plugin->free_image('vms', $hosts[0], $disk, undef, 'raw');
-
 test_disks(@hosts);
 test_disks(reverse(@hosts));
+
+subtest 'a damaged disk does not end a listing' => sub {
+    my ($host) = @hosts;
+    my @disks = map { $plugin->alloc_image('vms', $host, 150, 'raw', undef, 1024) } 1, 2;
+    run('setfattr', '-n', 'user.luna.lost_writes', '-v', '1', "$host->{path}/images/$disks[0]");
+    is_deeply([map { $_->{size} } $plugin->list_images('vms', $host, 150)->@*], [1 << 20, 1 << 20], 'it is listed with its size');
+    $plugin->free_image('vms', $host, $_, undef, 'raw') for @disks;
+};
 
 subtest 'snapshots of a schedule' => sub {
     my ($host, $other) = @hosts;

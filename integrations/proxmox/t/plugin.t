@@ -7,7 +7,6 @@ use warnings;
 
 use Cwd qw(getcwd);
 use File::Temp qw(tempdir);
-use IO::Socket::UNIX;
 use Test::More;
 
 use Disks;
@@ -76,15 +75,11 @@ subtest 'which states of the daemon take the storage offline' => sub {
 };
 
 subtest 'only a Luna mount is used' => sub {
-    my $socket = IO::Socket::UNIX->new(Local => "$dir/srv-two.sock", Listen => 1) or die "cannot create a socket - $!\n";
-    # of a Luna mount on /srv/four/five
-    symlink("srv-two.sock", "$dir/srv-four-five.sock") or die "cannot create a link - $!\n";
     my @table = (
         ['/dev/sda1', '/', 'ext4'],
         ['/dev/mapper/a', '/srv/one', 'fuse.luna'],
-        ['/dev/mapper/b', '/srv/two', 'fuse'],
+        ['/dev/mapper/b', '/srv/two', 'fuse.luna'],
         ['host:/', '/srv/three', 'fuse'],
-        ['host:/', '/srv/four-five', 'fuse'],
         ['/dev/sdb1', '/srv/one/other', 'ext4'],
         ['/dev/mapper/a', '/srv/hidden', 'fuse.luna'],
         ['tmpfs', '/srv/hidden', 'tmpfs'],
@@ -94,7 +89,6 @@ subtest 'only a Luna mount is used' => sub {
         '/srv/one/proxmox' => '/srv/one',
         '/srv/two' => '/srv/two',
         '/srv/three' => undef,
-        '/srv/four-five' => undef,
         '/srv/one/other/dir' => undef,
         '/srv/one-more' => undef,
         '/srv/hidden' => undef,

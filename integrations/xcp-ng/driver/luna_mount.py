@@ -120,7 +120,7 @@ class Mount:
         """Mounts the volume. Leaves nothing mounted if the result is not usable."""
         os.makedirs(self.directory, mode=0o700, exist_ok=True)
         # Of contradicting options, the last one counts.
-        all_options = ",".join(filter(None, ["discard", options, "sync"]))
+        all_options = ",".join(filter(None, [options, "sync"]))
         words = [luna_command.LUNA, "mount", "-o", all_options, "--name", host_name, "--listen", listen, device, self.directory]
         try:
             luna_command.check(f"cannot mount {device} on {self.directory}", words, MOUNT_TIMEOUT_S)

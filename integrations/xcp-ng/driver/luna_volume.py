@@ -72,7 +72,9 @@ def provide_unused(device: str, sr_uuid: str, *, may_overwrite: bool = False) ->
     if volume is None:
         volume = Volume(unused_label(sr_uuid))
         force = ["--force"] if may_overwrite else []
-        words = [luna_command.LUNA, "mkfs", "--yes", *force, "--slots", str(SLOTS), "--label", volume.label, device]
+        # A deleted VHD file is of no use without its parents, which XCP-ng may have merged since.
+        options = ["--slots", str(SLOTS), "--label", volume.label, "--undelete", "off"]
+        words = [luna_command.LUNA, "mkfs", "--yes", *force, *options, device]
         result = luna_command.run(words, MKFS_TIMEOUT_S)
         if result.status != 0:
             advice = "" if may_overwrite else ". If the LUN has data that is not needed, add device-config:overwrite=SCSIID"

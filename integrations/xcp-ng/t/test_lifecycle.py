@@ -26,6 +26,7 @@ class Lifecycle(HostTest):
         self.sr().create(UUID, 0)
         self.assertEqual(self.label, f"sr-{UUID}")
         self.assertNotIn("--force", self.calls_of("mkfs")[0])
+        self.assertIn("--undelete off", " ".join(self.calls_of("mkfs")[0]))
         self.assert_released()
 
     def test_create_overwrites_only_the_lun_that_is_named_twice(self):
@@ -105,7 +106,7 @@ class Lifecycle(HostTest):
         for _ in range(2):
             self.sr(options="async,nodiscard").attach(UUID)
         self.assertEqual(len(self.calls_of("mount")), 1)
-        self.assertEqual(self.options, ["discard", "async", "nodiscard", "sync"])
+        self.assertEqual(self.options, ["async", "nodiscard", "sync"])
         self.assertEqual(os.stat(self.directory).st_mode & 0o777, 0o700)
         with open(self.multipath_file) as settings:
             self.assertRegex(settings.read(), f'wwid +"{SCSI_ID}"\n +no_path_retry +queue')

@@ -59,7 +59,7 @@ fn an_overlay_shows_what_a_replay_writes() {
 fn a_read_only_journal_never_writes() {
     let disk = Arc::new(MemoryDisk::new(DISK_BYTES));
     let journal = Journal::read_only(Arc::clone(&disk) as _, VOLUME, layout().journal_region(0), 0);
-    assert!(matches!(journal.append(vec![image(HOME, 1)]), Err(JournalError::ReadOnly)));
+    std::assert_matches!(journal.append(vec![image(HOME, 1)]), Err(JournalError::ReadOnly));
     journal.note_damage();
     journal.store_damage().expect("the note stays in memory");
     journal.flush_to(journal.running()).expect("there is nothing to flush");

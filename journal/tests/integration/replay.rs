@@ -229,7 +229,7 @@ fn a_sleeping_recoverer_does_not_touch_the_next_owners_log() {
     let j = Journal::open(disk.clone(), VOLUME, REGION, 3, 2).unwrap();
     let s = j.append(vec![image(HOME + 1, 1)]).unwrap();
     j.flush_to(s).unwrap();
-    assert!(matches!(sleeper.replay(&*disk, &InFlightWrites::NONE), Err(JournalError::Overtaken { incarnation: 2, .. })));
+    std::assert_matches!(sleeper.replay(&*disk, &InFlightWrites::NONE), Err(JournalError::Overtaken { incarnation: 2, .. }));
     let p = plan(&*disk, VOLUME, REGION, HOMES, 3, proof(2)).unwrap();
     assert!(!p.is_clean() && p.records() == 1, "the record of the new owner is still there");
 }
@@ -334,7 +334,7 @@ fn damage_before_a_valid_record_is_not_the_end() {
     base.write_at(&[0x55; 4096], (REGION.0 + 1 + 3) * BLOCK_U64, Durability::Plain).unwrap();
     let mut p = plan(&*base, VOLUME, REGION, HOMES, 3, proof(1)).unwrap();
     assert_eq!(p.gap().map(|g| (g.missing, g.position, g.later)), Some((2, 2, 3)));
-    assert!(matches!(p.replay(&*base, &InFlightWrites::NONE), Err(JournalError::Damaged { missing: 2, later: 3, .. })));
+    std::assert_matches!(p.replay(&*base, &InFlightWrites::NONE), Err(JournalError::Damaged { missing: 2, later: 3, .. }));
     assert!(!inspect(&*base, VOLUME, REGION, 3).unwrap().clean);
     p.accept_gap();
     p.replay(&*base, &InFlightWrites::NONE).unwrap();
@@ -347,8 +347,8 @@ fn a_proof_must_cover_the_journal() {
     Journal::format(&*disk, VOLUME, REGION, 3).unwrap();
     let _j = Journal::open(disk.clone(), VOLUME, REGION, 3, 5).unwrap();
     let p = |proof| plan(&*disk, VOLUME, REGION, HOMES, 3, proof).map(drop);
-    assert!(matches!(p(proof(4)), Err(JournalError::Unproven { found: 5, .. })));
-    assert!(matches!(p(ReplayProof::Fenced(Fenced::attest(2, 9, 9))), Err(JournalError::Unproven { .. })));
+    std::assert_matches!(p(proof(4)), Err(JournalError::Unproven { found: 5, .. }));
+    std::assert_matches!(p(ReplayProof::Fenced(Fenced::attest(2, 9, 9))), Err(JournalError::Unproven { .. }));
     assert!(p(proof(5)).is_ok() && p(proof(6)).is_ok() && p(ReplayProof::FirstMount).is_ok());
 }
 

@@ -237,7 +237,7 @@ fn a_full_ring_accepts_records_after_retire() {
         j.flush_to(s).unwrap();
     }
     assert_eq!(j.free_images(), 0);
-    assert!(matches!(j.append(vec![image(HOME, 3)]), Err(JournalError::Full { wanted: 1, free: 0, .. })));
+    std::assert_matches!(j.append(vec![image(HOME, 3)]), Err(JournalError::Full { wanted: 1, free: 0, .. }));
     j.retire(1);
     assert_eq!(j.free_images(), 31);
     assert_eq!((j.stats().used_blocks, j.stats().ring_blocks), (32, 64));
@@ -248,7 +248,7 @@ fn a_full_ring_accepts_records_after_retire() {
     let p = plan(&*disk, VOLUME, REGION, HOMES, 3, proof(1)).unwrap();
     assert_eq!(p.records(), 2);
     assert!(p.images().all(|(_, b)| b.header().version == 3));
-    assert!(matches!(j.append((0..64).map(|i| image(HOME + i, 9)).collect()), Err(JournalError::TooLarge { limit: 63, .. })));
+    std::assert_matches!(j.append((0..64).map(|i| image(HOME + i, 9)).collect()), Err(JournalError::TooLarge { limit: 63, .. }));
 }
 
 #[test]
@@ -260,10 +260,10 @@ fn a_failed_write_withdraws_the_journal() {
     let s = j.append(vec![image(HOME, 1)]).unwrap();
     j.flush_to(s).unwrap();
     let s = j.append(vec![image(HOME, 2)]).unwrap();
-    assert!(matches!(j.flush_to(s), Err(JournalError::Lun { .. })));
-    assert!(matches!(j.flush_to(1), Err(JournalError::Withdrawn { .. })));
-    assert!(matches!(j.append(vec![image(HOME, 3)]), Err(JournalError::Withdrawn { .. })));
-    assert!(matches!(j.close(), Err(JournalError::Withdrawn { .. })));
+    std::assert_matches!(j.flush_to(s), Err(JournalError::Lun { .. }));
+    std::assert_matches!(j.flush_to(1), Err(JournalError::Withdrawn { .. }));
+    std::assert_matches!(j.append(vec![image(HOME, 3)]), Err(JournalError::Withdrawn { .. }));
+    std::assert_matches!(j.close(), Err(JournalError::Withdrawn { .. }));
     assert_eq!(j.durable(), 1);
 }
 
@@ -275,7 +275,7 @@ fn a_failed_data_flush_withdraws_too() {
     j.note_data_write();
     let s = j.append(vec![image(HOME, 1)]).unwrap();
     assert!(j.flush_to(s).is_err());
-    assert!(matches!(j.flush_to(s), Err(JournalError::Withdrawn { .. })));
+    std::assert_matches!(j.flush_to(s), Err(JournalError::Withdrawn { .. }));
     assert_eq!(j.durable(), 0);
 }
 
@@ -285,12 +285,12 @@ fn open_and_close_keep_the_order_of_incarnations() {
     let j = fresh(&disk, REGION);
     assert!(matches!(Journal::open(disk.clone(), VOLUME, REGION, 3, 2), Err(JournalError::Dirty { incarnation: 1, .. })));
     let s = j.append(vec![image(HOME, 1)]).unwrap();
-    assert!(matches!(j.close(), Err(JournalError::NotRetired { .. })));
+    std::assert_matches!(j.close(), Err(JournalError::NotRetired { .. }));
     j.flush_to(s).unwrap();
-    assert!(matches!(j.close(), Err(JournalError::NotRetired { durable: 1, retired: 0, .. })));
+    std::assert_matches!(j.close(), Err(JournalError::NotRetired { durable: 1, retired: 0, .. }));
     j.retire(s);
     j.close().unwrap();
-    assert!(matches!(j.append(vec![image(HOME, 1)]), Err(JournalError::Withdrawn { .. })));
+    std::assert_matches!(j.append(vec![image(HOME, 1)]), Err(JournalError::Withdrawn { .. }));
     let h = inspect(&*disk, VOLUME, REGION, 3).unwrap();
     assert_eq!((h.clean, h.incarnation, h.tail, h.tail_sequence), (true, 2, 2, 2));
     assert!(matches!(Journal::open(disk.clone(), VOLUME, REGION, 3, 1), Err(JournalError::NotOwner { found: 2, ours: 1, .. })));
@@ -311,7 +311,7 @@ fn a_closed_journal_is_durable() {
     j.retire(s);
     j.close().unwrap();
     j.flush_to(j.running()).unwrap();
-    assert!(matches!(j.append(vec![image(HOME, 2)]), Err(JournalError::Withdrawn { .. })));
+    std::assert_matches!(j.append(vec![image(HOME, 2)]), Err(JournalError::Withdrawn { .. }));
 }
 
 #[test]
@@ -319,9 +319,9 @@ fn an_image_must_name_its_home_address() {
     let disk = memory();
     let j = fresh(&disk, REGION);
     let wrong = Image { block: HOME, bytes: Arc::new(block(HOME + 1, 1)) };
-    assert!(matches!(j.append(vec![wrong]), Err(JournalError::BadImage { .. })));
+    std::assert_matches!(j.append(vec![wrong]), Err(JournalError::BadImage { .. }));
     let inside = Image { block: 17, bytes: Arc::new(block(17, 1)) };
-    assert!(matches!(j.append(vec![inside]), Err(JournalError::BadImage { .. })));
+    std::assert_matches!(j.append(vec![inside]), Err(JournalError::BadImage { .. }));
 }
 
 #[test]

@@ -309,7 +309,7 @@ mod tests {
     }
 
     const BLOCKS: u64 = 64;
-    const LIMIT: Duration = Duration::from_secs(60);
+    const LIMIT: Duration = Duration::from_mins(1);
     const SHORT: Duration = Duration::from_millis(50);
 
     /// A file, and the disk over it.

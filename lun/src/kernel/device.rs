@@ -396,7 +396,7 @@ mod tests {
             std::thread::sleep(PROBE_TIMEOUT + PROBE_TIMEOUT / 5);
             Ok(())
         };
-        let replies = ask_paths(vec!["failed".into(), "slow".into()], Duration::from_secs(600), ask);
+        let replies = ask_paths(vec!["failed".into(), "slow".into()], Duration::from_mins(10), ask);
         assert_eq!(replies.iter().map(|(_, reply)| reply.is_ok()).collect::<Vec<_>>(), [false, true]);
     }
 

@@ -476,6 +476,6 @@ mod tests {
         let disk = FileDisk::open(&path, &OpenOptions { read_only: true, ..options }).unwrap();
         assert_eq!(disk.geometry().size_bytes, 8192);
         assert!(disk.write_at(&[0; 4096], 0, Durability::Plain).is_err());
-        assert!(matches!(disk.read_at(&mut [0; 4096], 8192), Err(LunError::Usage(_))));
+        std::assert_matches!(disk.read_at(&mut [0; 4096], 8192), Err(LunError::Usage(_)));
     }
 }

@@ -62,7 +62,7 @@ fn of_scsi_disk(page: &[u8]) -> Vec<String> {
         if !is_of_logical_unit || designator.len() > 16 || designator.iter().all(|byte| *byte == 0) {
             continue;
         }
-        let hex: String = designator.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(designator);
         match kind & 0x0f {
             DESIGNATOR_NAA => naa.push(format!("naa.{hex}")),
             DESIGNATOR_EUI_64 => eui.push(format!("eui.{hex}")),

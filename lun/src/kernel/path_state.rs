@@ -28,7 +28,7 @@ pub fn of_device(lun: &Path) -> Vec<PathState> {
     let Some(Ok((dir, paths))) = device::is_shared_disk(lun).then(|| device::sysfs_dirs(lun)) else { return Vec::new() };
     let paths = nvme::paths(&dir).unwrap_or(paths);
     let map = lun.metadata().ok().filter(|_| dir.join("dm").is_dir());
-    let map_status = map.map(|map| mapper::target_status(mapper::split_number(map.rdev()))).unwrap_or_default();
+    let map_status = map.map_or_default(|map| mapper::target_status(mapper::split_number(map.rdev())));
     let state = |path: &PathBuf| PathState {
         name: path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         failure: failure(Path::new("/"), &map_status, path, &paths),

@@ -434,7 +434,7 @@ mod tests {
             let (_, faulty) = failing(move |n| n != 3 || std::fs::remove_dir(&gone).is_ok());
             let disk = SanDisk::new(faulty, &with_lease()).watched(Presence::at(link.clone()));
             assert!(disk.permanent_error().is_none());
-            assert!(matches!(request(&disk), Err(LunError::Gone(why)) if why.contains("has removed the disk")));
+            std::assert_matches!(request(&disk), Err(LunError::Gone(why)) if why.contains("has removed the disk"));
             assert!(disk.permanent_error().is_some());
         }
         std::fs::create_dir_all(&link).unwrap();

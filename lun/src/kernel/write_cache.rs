@@ -68,7 +68,7 @@ fn run(program: &str, arguments: &[&str]) -> io::Result<String> {
     if !output.status.success() {
         return Err(failed(&String::from_utf8_lossy(&output.stderr)));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// The attribute `cache_type` of the path with this sysfs directory. Returns `None` if the path is not a SCSI disk.

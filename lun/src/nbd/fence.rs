@@ -40,8 +40,13 @@ pub fn client_fence(spec: &LunSpec, name: &str, incarnation: u64) -> FenceOutcom
     }
 }
 
+/// Whether the NBD server at `spec` is `luna serve`. An error says nothing about that.
+pub fn server_can_fence(spec: &LunSpec, timeout: Duration) -> Result<bool> {
+    Ok(command(spec, "ping", timeout)?.is_some())
+}
+
 /// Sends a command line to the `luna serve` at `spec` and returns its reply. `None`: it is another NBD server.
-pub(super) fn command(spec: &LunSpec, line: &str, timeout: Duration) -> Result<Option<String>> {
+pub(crate) fn command(spec: &LunSpec, line: &str, timeout: Duration) -> Result<Option<String>> {
     let what = spec.to_string();
     let stream = dial_raw(spec, timeout)?;
     Handshake::start(&stream, &what)?.luna(line)

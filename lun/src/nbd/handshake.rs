@@ -20,6 +20,10 @@ const REPLY_MAX: u32 = 64 << 10;
 /// Maximum number of replies to one option.
 const REPLIES_MAX: usize = 1024;
 
+/// `luna serve` closes the connection of a client that it does not admit.
+const NO_GREETING: &str =
+    "the server closed the connection during the handshake; 'luna serve' does that unless its --allow or --allow-user names this client";
+
 /// The properties of the export.
 #[derive(Debug, Clone)]
 pub(crate) struct Offer {
@@ -70,7 +74,11 @@ impl<'a> Handshake<'a> {
     pub(crate) fn start(stream: &'a Stream, what: &'a str) -> Result<Self> {
         let mut me = Self { stream, what, no_zeroes: false, phase: Cell::new(Phase::Over) };
         let mut hello = [0; 18];
-        me.read(&mut hello)?;
+        let mut reader = stream;
+        reader.read_exact(&mut hello).map_err(|source| match source.kind() {
+            io::ErrorKind::UnexpectedEof => me.failed(io::Error::new(io::ErrorKind::ConnectionAborted, NO_GREETING)),
+            _ => me.failed(source),
+        })?;
         if be64(&hello, 0) != wire::MAGIC_HELLO {
             return Err(me.refused("this is not an NBD server"));
         }
@@ -139,7 +147,7 @@ impl<'a> Handshake<'a> {
                     return Err(LunError::io("connect", 0, io::Error::new(NO_EXPORT, text)));
                 }
                 kind if kind & rep::ERROR != 0 => {
-                    let text = String::from_utf8_lossy(&data).into_owned();
+                    let text = String::from_utf8_lossy_owned(data);
                     return Err(LunError::Refused(format!("{}: the server refuses the export (error {kind:#x}) {text}", self.what)));
                 }
                 _ => return Err(self.refused("unexpected reply to GO")),

@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 const SIZE: u64 = 64 << 20;
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_mins(1);
 
 /// The address of a `luna serve`. Its crate is built on the library, whose types are not those of this test program.
 pub(super) fn spec_of(server: &luna_serve::Server) -> LunSpec {
@@ -361,6 +361,6 @@ fn a_handshake_without_an_answer_names_the_limits_of_servers() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let spec = LunSpec::Nbd { host: "127.0.0.1".into(), port: silent.local_addr().unwrap().port(), export: String::new() };
     let error = crate::open(&spec, &OpenOptions { connect_timeout: Duration::from_millis(50), ..OpenOptions::default() });
-    let text = error.err().map(|e| e.to_string()).unwrap_or_default();
+    let text = error.err().map_or_default(|e| e.to_string());
     assert!(["--shared=0", "max-connections=0"].iter().all(|word| text.contains(word)), "{text}");
 }

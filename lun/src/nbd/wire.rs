@@ -117,7 +117,7 @@ pub const REPLY_BYTES: usize = 16;
 pub const MAX_REQUEST: u32 = 32 << 20;
 
 /// How long a fence waits for running requests.
-pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 /// Timeout for the reply to a command. It must be longer than [`DRAIN_TIMEOUT`].
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(65);
 /// Maximum distance of a fence from the newest incarnation that was connected or fenced. A fence cannot be undone, so a wrong number

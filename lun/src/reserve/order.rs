@@ -271,7 +271,7 @@ mod tests {
         assert_eq!(decode_status(0), PrOutcome::Done);
         assert!([0x18, 0x118, 0x4083].map(decode_status).iter().all(|o| *o == PrOutcome::Conflict));
         assert!([0x10000, 0xe0000, 0xf0000].map(decode_status).iter().all(|o| matches!(o, PrOutcome::PathFailed(_))));
-        assert!(matches!(decode_status(2), PrOutcome::Refused(_)));
+        std::assert_matches!(decode_status(2), PrOutcome::Refused(_));
     }
 
     #[test]

@@ -47,7 +47,7 @@ impl SavedReservation {
         reservation.no_abort = self.no_abort;
         reservation.loses_keys = self.loses_keys;
         if self.no_abort.is_none() {
-            // The LUN accepts the command, but an earlier release may have sent it to more targets than this one does.
+            // The LUN accepts the command, but the state may come from a release that sent it to more targets than this one does.
             reservation.choose_abort(preempt_abort, || true);
         }
         reservation.was_kept = self.was_kept;

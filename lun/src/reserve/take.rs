@@ -31,7 +31,7 @@ pub struct Policy {
     /// Whether to fence with PREEMPT AND ABORT, and to rely on its reply. `None` leaves both to Luna.
     pub preempt_abort: Option<bool>,
     /// The administrator has chosen a fencing method for LUNs without reservations. An unreserved LUN that refuses APTPL then stays unreserved:
-    /// that method survives a restart of the array, and hosts of earlier releases cannot register there.
+    /// that method survives a restart of the array.
     pub has_other_method: bool,
     /// The caller will remove all other keys, so those that other software has left behind are no reason to refuse the LUN.
     pub removes_stray_keys: bool,
@@ -178,7 +178,7 @@ impl Taker<'_> {
             let why = format!("cannot read the reservation keys of {lun}: {error}; run luna as root, with the capability CAP_SYS_RAWIO");
             return Err(Failure::Final(NoReservation::Refused(why)));
         }
-        let cause = survey.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        let cause = survey.errors.first().map_or_default(|error| format!(" ({error})"));
         Err(Failure::Temporary(NoReservation::Refused(format!("cannot register at {lun}: no path to it answers{cause}"))))
     }
 

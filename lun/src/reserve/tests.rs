@@ -148,7 +148,7 @@ fn unfinished_writes(kind: Kind, setting: Option<bool>, delay: Duration, fence: 
 }
 
 const FENCES: [fn(&Reservation) -> FenceOutcome; 2] = [|by| by.fence(A), Reservation::fence_others];
-const STUCK: Duration = Duration::from_secs(3600);
+const STUCK: Duration = Duration::from_hours(1);
 
 /// Regression test: the standby controller of SCST confirmed the ABORT, and a write on the active one landed after the recovery.
 #[test]
@@ -530,7 +530,7 @@ fn a_host_that_is_evicted_while_it_registers_removes_its_key_again() {
     let (other, _) = member(&array, 1, B);
     assert_eq!(other.fence(A), FenceOutcome::Fenced);
     victim.listed_by(Box::new(move || Ok(listing(is_listed.swap(false, Ordering::AcqRel)))));
-    assert!(matches!(victim.examine(0), FenceCheck::Fenced(_)));
+    std::assert_matches!(victim.examine(0), FenceCheck::Fenced(_));
     assert_eq!(array.keys(), [B, B]);
 }
 
@@ -628,7 +628,7 @@ fn a_lun_that_is_not_ready_has_not_lost_a_key() {
     assert_eq!(host.examine(0), FenceCheck::NotFenced);
 }
 
-/// Hosts of earlier releases cannot register at such a LUN, and use another method.
+/// The other method survives a restart of the array, unlike a reservation without APTPL.
 #[test]
 fn a_lun_without_aptpl_is_not_reserved_if_another_method_is_in_use() {
     let with_method = Policy { has_other_method: true, ..Policy::default() };

@@ -11,10 +11,9 @@ use super::{DRAIN_TIME, FenceCheck, Listing, Reservation, Witness, reserved_by_o
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-const MAX_WITNESS_SILENCE: Duration = Duration::from_secs(60);
+const MAX_WITNESS_SILENCE: Duration = Duration::from_mins(1);
 /// How often the paths are asked again if they disagree. The keys may have changed between two replies, or not have reached a controller yet.
 const MAX_RESURVEYS: u32 = 3;
 /// How long the periodic check waits for a command on a path that has just replied.
@@ -66,12 +65,10 @@ impl Reservation {
 
     /// Sends RESERVE in a thread of its own. `None`: it takes too long; the thread continues.
     fn test_path(&self, path: &Path) -> Option<PrOutcome> {
-        let (sender, result) = channel();
         let paths = Arc::clone(&self.paths);
         let path = path.to_owned();
         let command = PrCommand::Reserve(self.key);
-        std::thread::Builder::new().name("luna-reserve".into()).spawn(move || drop(sender.send(paths.run(&path, command)))).ok()?;
-        result.recv_timeout(TEST_TIME).ok()
+        luna_sys::threads::finish_within("luna-reserve", TEST_TIME, move || paths.run(&path, command)).ok()?
     }
 
     /// Reads the keys over all paths, and notes which paths share them.

@@ -107,7 +107,7 @@ mod tests {
         let second = writes.try_begin().expect("writes continue after that");
         std::thread::scope(|scope| {
             let stopped = scope.spawn(|| {
-                let stopped = writes.stop(Duration::from_secs(60)).expect("the writes end");
+                let stopped = writes.stop(Duration::from_mins(1)).expect("the writes end");
                 assert!(writes.try_begin().is_none() && writes.stop(short).is_none());
                 std::thread::sleep(short);
                 assert_eq!(writes.state.lock().in_flight, 0);

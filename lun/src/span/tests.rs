@@ -37,7 +37,7 @@ impl Rig {
         assert!(self.map.may_follow(&next));
         self.span.adopt(Arc::new(next.clone()));
         self.map = next;
-        let until = Instant::now() + Duration::from_secs(60);
+        let until = Instant::now() + Duration::from_mins(1);
         while !self.span.is_settled() {
             assert!(Instant::now() < until, "a request by the last map does not end: {:?}", self.span);
             std::thread::sleep(Duration::from_micros(100));
@@ -150,7 +150,7 @@ fn a_volume_can_leave_a_full_lun() {
         }
         assert!(others.into_iter().all(|thread| thread.join().expect("no panic").is_ok()));
     });
-    assert!((0..2).all(|_| done.recv_timeout(Duration::from_secs(60)) == Ok(true)));
+    assert!((0..2).all(|_| done.recv_timeout(Duration::from_mins(1)) == Ok(true)));
     rig.luns[0].write_zeroes(0, 100 * MIB).expect("memory");
     let found =
         [blocks[0], blocks[0] + 1, blocks[1], blocks[1] + 1, blocks[0] + 10, blocks[0] + 12, blocks[0] + 14].map(|b| read(&rig.span, b));
@@ -291,8 +291,8 @@ impl DataQueue for Aside {
 #[test]
 fn a_write_from_a_device_to_a_server_is_received() {
     let rig = rig();
-    let dir = std::env::temp_dir().join(format!("luna-span-{}", std::process::id()));
-    std::fs::create_dir_all(&dir).expect("a directory");
+    let temporary = tempfile::tempdir().expect("a directory");
+    let dir = temporary.path();
     let socket = dir.join("nbd.sock");
     let mut options = luna_serve::ServeOptions::new(dir.join("lun"), luna_serve::Listen::Unix(socket.clone()));
     options.create_bytes = Some(120 * MIB);
@@ -311,7 +311,6 @@ fn a_write_from_a_device_to_a_server_is_received() {
         nbd.disk.read_at(&mut there, u64::from(next.entries[0].second.mib) * MIB).expect("the server");
         assert_eq!(there, [byte; 4096]);
     }
-    std::fs::remove_dir_all(&dir).expect("the directory");
 }
 
 /// A LUN with sectors of 512 bytes. Calls a function with the number of each request before it begins.

@@ -79,7 +79,7 @@ fn queue_flush(lun: &Lun) -> Result<(), LunError> {
 }
 
 fn wait<T>(slot: &Mutex<Option<T>>) -> T {
-    luna_wait::poll("a request completes", Duration::from_secs(60), Duration::from_micros(100), || slot.lock().unwrap().take()).unwrap()
+    luna_wait::poll("a request completes", Duration::from_mins(1), Duration::from_micros(100), || slot.lock().unwrap().take()).unwrap()
 }
 
 fn round_trip(server: &Server, scratch: &Scratch) {
@@ -109,14 +109,14 @@ fn round_trip(server: &Server, scratch: &Scratch) {
     assert!(back == parts.concat());
     lun.disk.flush().unwrap();
     queue_flush(&lun).unwrap();
-    assert!(matches!(lun.disk.read_at(&mut [0; 4096], 64 << 20), Err(LunError::Usage(_))));
+    std::assert_matches!(lun.disk.read_at(&mut [0; 4096], 64 << 20), Err(LunError::Usage(_)));
     assert!(queue_write(&lun, 64 << 20, &[0; 4096], Durability::Plain).is_err());
 }
 
 #[test]
 fn a_slow_flush_does_not_delay_other_requests() {
     let scratch = Scratch::new("slow-flush");
-    let hour = Duration::from_secs(3600);
+    let hour = Duration::from_hours(1);
     let delay = Duration::from_millis(5);
     let server = luna_serve::start(ServeOptions { delay, flush_delay: hour, ..unix(&scratch, 16 << 20) }).unwrap();
     let lun = open(&server.spec(), shared("a#1"));
@@ -219,7 +219,7 @@ fn random_load(lun: &Lun, threads: u64, rounds: u64, completed: &AtomicU64) {
                         }
                     }
                     lun.queue.poll_completions(&|| false);
-                    let until = Instant::now() + Duration::from_secs(60);
+                    let until = Instant::now() + Duration::from_mins(1);
                     while answered.load(Ordering::SeqCst) < picks.len() {
                         assert!(Instant::now() < until, "thread {thread} round {round}: a request has not completed");
                         std::thread::sleep(Duration::from_micros(50));
@@ -323,7 +323,7 @@ fn a_broken_connection_does_not_block_the_receiver() {
     let scratch = Scratch::new("redial");
     let options = unix(&scratch, 16 << 20);
     let server = luna_serve::start(options.clone()).unwrap();
-    let lun = open(&server.spec(), OpenOptions { reconnect: Duration::from_secs(60), ..shared("a") });
+    let lun = open(&server.spec(), OpenOptions { reconnect: Duration::from_mins(1), ..shared("a") });
     lun.disk.write_at(&[7; 4096], 4096, Durability::Fua).unwrap();
     drop(server);
     let mut server = None;
@@ -633,6 +633,8 @@ fn malformed_client_messages_do_not_affect_the_server() {
     }
     for bytes in cases {
         let mut stream = std::net::TcpStream::connect(server.addr().unwrap()).unwrap();
+        // The server reads nothing from a client that has left before its greeting.
+        stream.read_exact(&mut [0; 18]).unwrap();
         stream.write_all(&bytes).unwrap();
     }
     // invalid requests get an error reply, and the connection stays usable

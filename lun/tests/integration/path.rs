@@ -8,7 +8,7 @@ use std::time::Duration;
 use luna_lun::memory::MemoryDisk;
 use luna_lun::{Disk, Durability, Geometry, Lun, LunSpec, OpenOptions, Result};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_mins(1);
 
 /// A disk that completes no write before `together` writes are in flight.
 struct PatientDisk {

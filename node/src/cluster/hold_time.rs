@@ -77,7 +77,6 @@ pub(crate) struct HoldTimes(BTreeMap<Name, Usage>);
 impl HoldTimes {
     /// Another host needs `wanted`. Returns whether the BAST is delayed. If not, the lock cache must get it now.
     pub(crate) fn delay_bast(&mut self, name: &Name, wanted: Mode, now: Instant) -> bool {
-        // A metadata pause, for example, must not wait.
         if !matches!(lock_names::split(name), Some((Class::Inode | Class::Group, _))) {
             return false;
         }
@@ -304,8 +303,8 @@ mod tests {
     }
 
     #[test]
-    fn a_freeze_is_not_delayed() {
-        let (mut c, name) = (Clock::new(), lock_names::metadata_change());
+    fn a_lock_of_the_whole_volume_is_not_delayed() {
+        let (mut c, name) = (Clock::new(), lock_names::shape());
         c.compete(&name);
         assert!(!c.bast(&name));
     }

@@ -400,7 +400,7 @@ impl Router {
 
     fn joined(&mut self, now_ms: u64, slot: Slot, incarnation: Incarnation, out: &mut Vec<RouterOutput>) {
         out.push(RouterOutput::SetMe(slot, incarnation));
-        let carried = self.probation.as_mut().map(|probation| std::mem::take(&mut probation.carried)).unwrap_or_default();
+        let carried = self.probation.as_mut().map_or_default(|probation| std::mem::take(&mut probation.carried));
         self.dlm = Some(dlm::Core::with_locks(dlm::Member { slot, incarnation }, &carried));
         out.push(RouterOutput::Notice(Notice::Joined(slot, incarnation)));
         if let Some(v) = self.view.clone() {

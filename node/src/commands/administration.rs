@@ -1,39 +1,20 @@
-//! The short commands that change something: they confirm that a failed host is off or will not return, change a setting, trim free
-//! blocks, or pause metadata changes for a check.
-//!
-//! Invariant: a metadata pause ends by itself after its time limit.
+//! The short commands that change something: they confirm that a failed host is off or will not return, change a setting, or trim free
+//! blocks.
 
 use crate::commands::error::CommandError;
 use crate::commands::status::by_name;
-use crate::commands::undelete;
 use crate::reports::deletions::follow_retention;
 use crate::reports::history::tell;
 use crate::state::MountState;
-use luna_control::reply::{self, Confirmed, Forgotten, MetadataPaused, MetadataResumed, Trimmed};
+use luna_control::reply::{Confirmed, Forgotten, Trimmed};
 use luna_control::status;
-use luna_format::cluster::{EVENT_FORGET, RETENTION_KEY, Settings};
+use luna_format::cluster::{EVENT_FORGET, MAX_RETENTION_SECONDS, RETENTION_KEY, Settings};
 use luna_format::{Incarnation, Slot};
 use serde_json::json;
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 /// Time limit until a new setting, or an event, is in a record.
 const SETTING: Duration = Duration::from_secs(8);
-
-/// Pauses metadata changes on all hosts. The pause ends when the client sends a byte or disconnects, or after `limit`.
-pub(super) fn pause_metadata(mount: &MountState, limit: Duration, client: &UnixStream) -> Result<MetadataResumed, CommandError> {
-    let Some(fs) = mount.fs() else { return Err(CommandError::Mounting) };
-    let pause = fs.pause_metadata().map_err(CommandError::PauseMetadata)?;
-    let begun = Instant::now();
-    let replied = client.set_read_timeout(Some(limit)).is_ok()
-        && (&*client).write_all(reply::success(MetadataPaused { frozen: true }).as_bytes()).is_ok();
-    let expired = replied && (&*client).read(&mut [0]).is_err();
-    drop(pause);
-    let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-    tracing::info!(ms, expired, "metadata was frozen for a check");
-    Ok(MetadataResumed { frozen_ms: ms, expired })
-}
 
 /// Gives the space of free blocks back to the LUN, for a part of the volume. The reply has the place for the next request.
 pub(super) fn trim(mount: &MountState, group: u64, segment: u64) -> Result<Trimmed, CommandError> {
@@ -84,12 +65,12 @@ pub(super) fn confirm_dead(mount: &MountState, slot: &str, accepts_data_loss: bo
 pub(super) fn set(mount: &MountState, key: &str, value: u32) -> Result<status::Settings, CommandError> {
     if key == "level" {
         let all = mount.host.inspect(|c, _, _| c.member_reports());
-        let old: Vec<String> = all.iter().filter(|m| m.2 < value).map(|m| format!("{} ({})", m.0, m.2)).collect();
+        let old: Vec<String> = all.into_iter().filter(|(.., level)| *level < Some(value)).map(|(name, ..)| name).collect();
         if !old.is_empty() {
             let hosts = old.join(", ");
             return Err(CommandError::HostsTooOld { value, hosts });
         }
-        let now = mount.host.inspect(|c, _, _| c.settings().level).max(1);
+        let now = mount.host.inspect(|c, _, _| c.settings().level);
         // it is never lowered, because files may use it; what the caller wants to allow is allowed
         if value <= now {
             return Ok(by_name(mount));
@@ -97,7 +78,9 @@ pub(super) fn set(mount: &MountState, key: &str, value: u32) -> Result<status::S
     }
     let settings = || mount.host.inspect(|c, _, _| *c.settings());
     let key = if key == RETENTION_KEY {
-        undelete::check_setting(mount, value)?;
+        if value > MAX_RETENTION_SECONDS {
+            return Err(CommandError::RetentionTooLong);
+        }
         RETENTION_KEY
     } else {
         let valid = Settings::KEYS.iter().map(|k| k.0).find(|k| *k == key && settings().set(k, u64::from(value)));

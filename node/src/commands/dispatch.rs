@@ -1,14 +1,13 @@
 //! Passes each command of the control socket to the file that executes it. The crate `luna_control` declares the commands and their replies.
 
-use crate::commands::administration::{confirm_dead, forget, pause_metadata, set, trim};
-use crate::commands::status::{contested, locks, status};
+use crate::commands::administration::{confirm_dead, forget, set, trim};
+use crate::commands::status::{contested, status};
 use crate::commands::undelete;
 use crate::disks::error::AttachError;
 use crate::reports::history::tell;
 use crate::state::MountState;
 use luna_control::command::Command;
 use luna_control::disks::Disks;
-use luna_control::locks::Manager;
 use luna_control::reply;
 use luna_format::cluster::EVENT_HA;
 use serde_json::json;
@@ -34,10 +33,8 @@ fn execute(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
     };
     match command {
         Command::Status => reply::success(status(mount).json_of_daemon()),
-        Command::Locks => reply::success(locks(mount)),
         Command::Contested => reply::success(contested(mount)),
         Command::Disks => reply::success(Disks { disks: mount.activity.disks() }),
-        Command::Manager => reply::success(Manager { manager: mount.host.inspect(|_, d, _| format!("{d:#?}")) }),
         Command::Grow => reply::line(crate::commands::grow::grow(mount)),
         Command::AwaitLeave => {
             // its answers come later
@@ -45,11 +42,8 @@ fn execute(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
             String::new()
         }
         Command::ConfirmDead { slot, accepts_data_loss } => reply::line(confirm_dead(mount, &slot, accepts_data_loss)),
-        Command::PauseMetadata { ms } => reply::line(pause_metadata(mount, Duration::from_millis(ms), client)),
         Command::FreezeVolume { ms } => reply::line(crate::commands::freeze::freeze(mount, Duration::from_millis(ms), client)),
-        Command::Restart(program) => restart(mount, program, None, client),
-        Command::RestartResuming(program, mode) => restart(mount, program, mode.daemon_option().map(String::from), client),
-        Command::RestartAdding(program, options) => restart(mount, program, Some(options), client),
+        Command::Restart { program, options } => restart(mount, program, options, client),
         Command::Sync => reply::line(crate::commands::freeze::sync(mount, client)),
         Command::Set { key, value } => reply::line(set(mount, &key, value)),
         Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
@@ -94,5 +88,5 @@ fn execute(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
 
 /// Unless the request is refused here, the reply comes later.
 fn restart(mount: &MountState, program: Vec<u8>, options: Option<String>, client: &UnixStream) -> String {
-    mount.restarts.request(OsString::from_vec(program).into(), options, client).err().map(reply::failure).unwrap_or_default()
+    mount.restarts.request(OsString::from_vec(program).into(), options, client).err().map_or_default(reply::failure)
 }

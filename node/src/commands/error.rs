@@ -1,7 +1,7 @@
 //! The errors of the smaller commands. Each message is complete without its source.
 
 use crate::fencing::fencer::ConfirmationError;
-use luna_format::cluster::{MAX_RETENTION_SECONDS, RETENTION_LEVEL};
+use luna_format::cluster::MAX_RETENTION_SECONDS;
 use luna_format::{Incarnation, Slot};
 use luna_fs::FsError;
 use luna_fs::mount::UndeleteError;
@@ -15,8 +15,6 @@ pub(crate) enum CommandError {
     ReadOnly,
     #[error("the volume is being unmounted; run the command on another host")]
     Unmounting,
-    #[error("cannot freeze the volume: {0}")]
-    PauseMetadata(#[source] FsError),
     #[error("the LUN supports no discard, so it keeps its space")]
     NoDiscard,
     #[error("cannot trim the volume: {0}")]
@@ -39,11 +37,6 @@ pub(crate) enum CommandError {
     InvalidSetting { key: String, value: u32 },
     #[error("the setting was not stored in time; it may still take effect: check it later with 'luna tune'")]
     SettingTimeout,
-    #[error(
-        "undelete needs feature level {RETENTION_LEVEL}, but the volume has level {level}; upgrade all hosts, then run 'luna tune {dir} \
-         level={RETENTION_LEVEL}', after which older versions of luna cannot mount it"
-    )]
-    RetentionLevel { level: u32, dir: String },
     #[error("undelete must be at most {MAX_RETENTION_SECONDS} s")]
     RetentionTooLong,
     #[error("cannot list the retained images: {0}")]
@@ -57,8 +50,6 @@ pub(crate) enum CommandError {
 fn explain_defrag(error: &FsError) -> String {
     match error {
         FsError::Stale | FsError::NotFound => "it was deleted".into(),
-        FsError::NotSupported(_) => "the volume has feature level 1; raise it with 'luna tune DIR level=2'".into(),
-        FsError::Busy => "a host with an earlier release of Luna has it attached; upgrade that host, or detach the image".into(),
         error if error.errno() == libc::ENOSPC => {
             "too little space is left on the volume, its LUN or in the quota; delete snapshots or purge retained images, then try again"
                 .into()

@@ -1,7 +1,7 @@
 //! Finds the hosts that have an image in use, for a rollback or a replacement. Each host that is asked first drops its attachment of the image,
 //! if no process has the device open.
 //!
-//! Hosts of earlier releases ignore the question. They are judged by their activity reports and by the image's open lock, and are listed as
+//! Hosts that do not answer are judged by their activity reports and by the image's open lock, and are listed as
 //! unknown if neither settles it.
 //!
 //! Invariant: no answer is needed for correct data. The rollback itself takes the open lock.

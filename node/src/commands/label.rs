@@ -35,7 +35,7 @@ pub(crate) fn set(mount: &MountState, label: &str) -> Result<Labeled, ChangeErro
     Ok(Labeled { label: label.into() })
 }
 
-/// Executes the command `forbid-discards`. Earlier releases ignore the verdict, so discards also stop being the default.
+/// Executes the command `forbid-discards`. Discards also stop being the default.
 pub(crate) fn forbid_discards(mount: &MountState) -> Result<(), ChangeError> {
     change(mount, &|old| Superblock { compat: old.compat & !COMPAT_DISCARD | COMPAT_UNSAFE_DISCARD, ..*old })?;
     mount.has_unsafe_discards.store(true, std::sync::atomic::Ordering::Relaxed);

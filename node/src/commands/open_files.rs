@@ -1,6 +1,6 @@
 //! Asks all hosts about the files that they have open. The answers are JSON, so that later releases can add to them.
 //!
-//! Invariant: a question changes nothing, and silence means "unknown". Hosts of earlier releases never answer.
+//! Invariant: a question changes nothing, and silence means "unknown".
 
 use super::error::CommandError;
 use super::image_users::other_hosts;

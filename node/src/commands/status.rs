@@ -8,7 +8,7 @@ use crate::state::MountState;
 use crate::state::activity::{VERSION, unix_ms};
 use crate::state::health::{full_luns, has_waiting_data, silent_luns};
 use luna_control::counters::{self, Counters, FileCounters, Times};
-use luna_control::locks::{Contested, ContestedLock, Lock, Locks};
+use luna_control::locks::{Contested, ContestedLock, Lock};
 use luna_control::state::{FenceState, HostState, Link, MemberState};
 use luna_control::status::{self, Fencing, Journal, Lease, LockCounts, LostHost, Member, Space, Status, Timing};
 use luna_format::cluster::{RETENTION_KEY, Settings};
@@ -20,10 +20,6 @@ use std::collections::BTreeSet;
 
 /// Locks that `contested` lists.
 const MAX_CONTESTED: usize = 200;
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
 
 /// The addresses of the LUNs of the volume. The one by which it was mounted may have left it.
 fn luns(mount: &MountState) -> Vec<String> {
@@ -95,7 +91,7 @@ fn members(mount: &MountState) -> Vec<Member> {
                 addr: m.addresses.join(" "),
                 beat_age_ms: c.beat_age_ms(m.slot, now_ms()),
                 link: link.clone(),
-                level: said.iter().find(|s| s.0 == m.name).map(|s| s.2),
+                level: said.iter().find(|s| s.0 == m.name).and_then(|s| s.2),
                 version,
                 commit,
                 dir: if own { Some(mount.options.dir.to_string_lossy().into_owned()) } else { mount.activity.dir(m.slot, m.incarnation) },
@@ -130,7 +126,7 @@ pub(super) fn status(mount: &MountState) -> Status {
     };
     let sb = &mount.sb;
     let luns = luns(mount);
-    let id = hex(&mount.volume_id);
+    let id = hex::encode(mount.volume_id);
     let label = mount.label.text(sb);
     let mut out = Status {
         volume: status::Volume { id, label, lun: luns.join(" + "), luns, slots: sb.slots, more_bytes: 0 },
@@ -217,8 +213,6 @@ fn outage(mount: &MountState) -> status::Outage {
     let max_ms = mount.data.get().and_then(|data| luna_lun::Disk::max_outage(&**data)).map_or(u64::MAX, |limit| limit.as_millis() as u64);
     let limited_by = if max_ms < limits.unneeded_ms {
         "the NBD server"
-    } else if limits.has_impatient_peer {
-        "a host that runs an earlier version"
     } else if mount.options.quick_evict {
         "quick_evict"
     } else {
@@ -310,12 +304,6 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
     }
 }
 
-pub(super) fn locks(mount: &MountState) -> Locks {
-    let lines = mount.volume().map(|v| v.locks.dump()).unwrap_or_default();
-    let shown = lines.iter().filter(|l| l.granted != luna_dlm::Mode::Nl || l.waiters > 0).take(10_000).map(lock);
-    Locks { locks: shown.collect() }
-}
-
 fn lock(l: &luna_dlm::CacheDump) -> Lock {
     let (class, number) = lock_names::split(&l.name).map_or(("?".to_owned(), 0), |(class, number)| (class.label().to_owned(), number));
     Lock { class, number, mode: l.granted.to_string(), live: l.live, waiters: l.waiters, asked_down: l.asked_down, contests: l.contests }
@@ -323,7 +311,7 @@ fn lock(l: &luna_dlm::CacheDump) -> Lock {
 
 /// The locks for which callers here or other hosts had to wait most often.
 pub(super) fn contested(mount: &MountState) -> Contested {
-    let mut lines = mount.volume().map(|v| v.locks.dump()).unwrap_or_default();
+    let mut lines = mount.volume().map_or_default(|v| v.locks.dump());
     lines.retain(|l| l.contests > 0);
     lines.sort_by_key(|l| std::cmp::Reverse(l.contests));
     lines.truncate(MAX_CONTESTED);

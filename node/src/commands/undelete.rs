@@ -8,7 +8,6 @@ use crate::state::activity::unix_ms;
 use luna_control::retained::{Handled, Retained, RetainedImage};
 use luna_control::status::{DeletedInUse, Member};
 use luna_format::Ino;
-use luna_format::cluster::{MAX_RETENTION_SECONDS, RETENTION_LEVEL};
 use luna_format::retained::{Cause, printable};
 use luna_fs::mount::{DeletedDisk, Fs, UndeleteError};
 use std::collections::BTreeMap;
@@ -28,19 +27,6 @@ fn writable_file_system(mount: &MountState) -> Result<&Arc<Fs>, CommandError> {
         return Err(CommandError::Unmounting);
     }
     file_system(mount)
-}
-
-/// Fails unless the volume can retain images for this long.
-pub(super) fn check_setting(mount: &MountState, seconds: u32) -> Result<(), CommandError> {
-    let level = mount.host.inspect(|c, _, _| c.settings().level).max(1);
-    if seconds > 0 && level < RETENTION_LEVEL {
-        let dir = luna_control::paste::path(&mount.options.dir);
-        return Err(CommandError::RetentionLevel { level, dir });
-    }
-    if seconds > MAX_RETENTION_SECONDS {
-        return Err(CommandError::RetentionTooLong);
-    }
-    Ok(())
 }
 
 pub(super) fn list(mount: &MountState) -> Result<Retained, CommandError> {
@@ -71,7 +57,7 @@ pub(super) fn list(mount: &MountState) -> Result<Retained, CommandError> {
             uid: image.attr.uid,
             cause: note.map_or(Cause::Deleted, |note| note.cause).verb().into(),
             time_ms: deletion_ns(image) / NANOS_PER_MILLI,
-            host: note.map(|note| note.host.clone()).unwrap_or_default(),
+            host: note.map_or_default(|note| note.host.clone()),
             csi_record: fs.undelete().csi_record(image).and_then(|value| String::from_utf8(value).ok()),
             freed_at_close: unretained.contains(&image.attr.ino),
             expires_ms: (!image.is_open).then(|| expires_ms(image.attr.ctime_ns)),

@@ -7,6 +7,7 @@
 //! | file, loop device | several mounts, but no server | by lease: no write can be delayed for longer |
 //! | file on a network file system | the same, on each machine | as a disk without reservations |
 //! | NBD export | none | by the server, see `fencing` |
+//! | export of a server that cannot fence | none | as a disk without reservations |
 //!
 //! Invariants: the registration ends before the claim, or another program could use the device in between. A running watchdog is stopped
 //! only when no request of this host is in flight. Nothing is registered while another machine with the identity of this one is a member: the
@@ -23,6 +24,7 @@ use luna_format::superblock::Superblock;
 use luna_format::{Block, Slot, VolumeId};
 use luna_lun::host::host_id;
 use luna_lun::reserve::{Keys, Listing, NoReservation, Policy, SavedReservation};
+use luna_lun::wire::REPLY_TIMEOUT;
 use luna_lun::{Claim, Disk, LunSpec, Reservation, bad_blocks, device};
 use luna_sys::Watchdog;
 use std::path::Path;
@@ -48,6 +50,8 @@ pub(crate) struct Attachment {
     /// Set by [`Self::start_watchers`]. From then on only [`Self::stop_watchdog`] stops the watchdog.
     host: OnceLock<Arc<Host>>,
     pub(crate) claim: Option<Arc<Claim>>,
+    /// The LUN was found on an NBD server that cannot fence.
+    pub(crate) is_unfenced_export: bool,
     /// Another successor may follow this one, so the key and the watchdog must outlive this process.
     pub(crate) may_roll_back: AtomicBool,
 }
@@ -180,8 +184,25 @@ impl Attachment {
         at: ClusterContext,
         has_watchdog: bool,
     ) -> Result<Self, NodeError> {
-        let mut me = Self { reservation: None, watchdog: None, host: OnceLock::new(), claim: None, may_roll_back: false.into() };
-        let LunSpec::Path(path) = lun else { return Ok(me) };
+        let mut me = Self {
+            reservation: None,
+            watchdog: None,
+            host: OnceLock::new(),
+            claim: None,
+            is_unfenced_export: false,
+            may_roll_back: false.into(),
+        };
+        let LunSpec::Path(path) = lun else {
+            me.is_unfenced_export = o.fence_qmp.is_none() && !luna_lun::server_can_fence(lun, REPLY_TIMEOUT)?;
+            if me.is_unfenced_export {
+                if !has_other_method(o, &found.settings) {
+                    return Err(NodeError::ServerCannotFence(lun.to_string()));
+                }
+                let why = format!("the server of {lun} cannot fence");
+                me.watchdog = without_reservation((o, lun), &found.settings, why, has_watchdog)?.map(Arc::new);
+            }
+            return Ok(me);
+        };
         let is_shared = device::is_shared_disk(path);
         let in_use = || if is_shared { NodeError::InUse } else { NodeError::Served };
         let claim = Claim::take(path).map_err(NodeError::system("cannot open the LUN"))?;
@@ -253,7 +274,8 @@ impl Attachment {
         descriptors: &mut Descriptors,
     ) -> Result<Self, NodeError> {
         let watchdog = descriptors.take(WATCHDOG).map(Watchdog::inherit).map(Arc::new);
-        let mut me = Self { reservation: None, watchdog, host: OnceLock::new(), claim: None, may_roll_back: true.into() };
+        let mut me =
+            Self { reservation: None, watchdog, host: OnceLock::new(), claim: None, is_unfenced_export: false, may_roll_back: true.into() };
         let LunSpec::Path(path) = lun else { return Ok(me) };
         let lock = descriptors.take(&format!("lock {lun}"));
         let claim = descriptors.require(&format!("claim {lun}")).and_then(|device| Claim::with(&path.canonicalize()?, device, lock));
@@ -459,7 +481,7 @@ mod tests {
     #[test]
     fn a_copy_of_a_running_host_is_refused_before_it_registers() {
         let own = Beat { host_id: host_id(ME), name: text(ME), nonce: 7, state: BEAT_MEMBER, ..zerocopy::FromZeros::new_zeroed() };
-        assert!(matches!(found(own, true), Err(NodeError::Copied { slot: 1, .. })));
+        std::assert_matches!(found(own, true), Err(NodeError::Copied { slot: 1, .. }));
         assert_eq!(found(own, false).expect("an earlier process of this host has failed"), Vec::<String>::new());
         assert_eq!(found(Beat { nonce: 8, ..own }, true).expect("this process"), Vec::<String>::new());
         let other = Beat { host_id: [2; 16], name: text("b"), ..own };

@@ -28,7 +28,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Requests fail if an NBD target cannot be reached for this time. Until then they wait.
-pub(crate) const AWAY: Duration = Duration::from_secs(600);
+pub(crate) const AWAY: Duration = Duration::from_mins(10);
 
 /// The same for a LUN that the volume has left.
 const BRIEF: Duration = Duration::from_secs(10);
@@ -317,6 +317,10 @@ impl HeldLuns {
         self.watchdog.get().is_some() || self.all().iter().any(|lun| lun.attachment.watchdog.is_some())
     }
 
+    pub(crate) fn has_unfenced_export(&self) -> bool {
+        self.all().iter().any(|lun| lun.attachment.is_unfenced_export)
+    }
+
     pub(crate) fn has_reservation(&self) -> bool {
         self.all().iter().any(|lun| lun.attachment.reservation.is_some())
     }
@@ -420,6 +424,10 @@ impl FenceTarget for HeldLuns {
 
     fn excludes_lease(&self) -> bool {
         self.in_use().iter().any(|lun| lun.target.excludes_lease())
+    }
+
+    fn needs_consent_to_lease(&self) -> bool {
+        self.in_use().iter().any(|lun| lun.target.needs_consent_to_lease())
     }
 
     fn forgets_fences(&self) -> bool {

@@ -251,7 +251,7 @@ impl DirectMapping {
     }
 
     fn redirect(&self, device: &dyn Device, table: &dyn Fn() -> Table) -> Result<(), MapperError> {
-        device.swap_preloaded(self.layout.loop_device(), table).or_else(|e| if device.is_gone() { Ok(()) } else { Err(e) })
+        device.swap_preloaded(self.layout.loop_device(), table).or_else(|e| device.is_gone().ok_or(e))
     }
 
     fn release_luns(&self) {

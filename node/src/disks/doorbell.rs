@@ -74,14 +74,14 @@ mod tests {
         let doorbell = Doorbell::new().expect("an eventfd");
         assert!(!doorbell.wait(Duration::ZERO));
         std::task::Waker::from(Arc::clone(&doorbell)).wake();
-        assert!(doorbell.wait(Duration::from_secs(60)));
+        assert!(doorbell.wait(Duration::from_mins(1)));
         assert!(!doorbell.wait(Duration::ZERO));
-        let node = std::env::temp_dir().join(format!("luna-doorbell-{}", std::process::id()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let node = dir.path().join("file");
         std::fs::write(&node, "").expect("a file");
         doorbell.watch_node(&node);
         assert!(!doorbell.wait(Duration::ZERO));
         drop(std::fs::File::open(&node));
-        assert!(doorbell.wait(Duration::from_secs(60)));
-        std::fs::remove_file(node).expect("remove");
+        assert!(doorbell.wait(Duration::from_mins(1)));
     }
 }

@@ -237,7 +237,7 @@ impl Route {
         if state.direct.is_some() {
             let table = self.bypass.loop_table(state.loop_segment);
             let swapped = if is_urgent { self.top.swap(&table) } else { self.top.swap_within(&table, MAX_STALL) };
-            swapped.or_else(|e| if self.top.is_gone() { Ok(()) } else { Err(e) })?;
+            swapped.or_else(|e| self.top.is_gone().ok_or(e))?;
         }
         state.direct = None;
         state.flush_bypass = None;

@@ -20,7 +20,7 @@ pub(crate) struct Table {
 
 /// The start of the IDs of a volume's devices.
 pub(crate) fn id_prefix(volume: VolumeId) -> String {
-    volume.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(volume)
 }
 
 /// Removes the devices that a killed daemon has left of this volume. Those that could reach a LUN were already stopped when it was claimed.

@@ -96,7 +96,7 @@ impl WriteLock {
         };
         if mode == LockMode::Read {
             client.setlk(&lock.name, lock.owner, FORBIDS_WRITES_BYTE, FORBIDS_WRITES_BYTE, false, false, std::process::id())?;
-            // The libvirt hook of earlier releases locks the whole file, for readers and writers alike.
+            // A lock of the whole file, as by `flock -s`, covers this byte without announcing a writer.
             let writer = client.getlk(&lock.name, lock.owner, WRITES_BYTE, WRITES_BYTE, true)?.filter(|other| other.start > 0);
             return if writer.is_some() { Err(PosixError::WouldBlock) } else { Ok(lock) };
         }
@@ -286,7 +286,7 @@ mod tests {
             assert_eq!(locked_bytes(&client), [101, 201]);
         }
         slot.close();
-        assert!(matches!(slot.keep(try_lock(&client, LockMode::Exclusive)), Err(AttachError::Detaching)));
+        std::assert_matches!(slot.keep(try_lock(&client, LockMode::Exclusive)), Err(AttachError::Detaching));
         assert!(!slot.is_locked() && locked_bytes(&client).is_empty());
     }
 }

@@ -41,7 +41,7 @@ const REPAIR_STORAGE: &str = "repair the storage behind the target; do not confi
 /// How often a target that has not confirmed a fence is asked again.
 const TEST_AGAIN: Duration = Duration::from_secs(10);
 /// How often one that has confirmed it is asked again.
-const TEST_SELDOM: Duration = Duration::from_secs(300);
+const TEST_SELDOM: Duration = Duration::from_mins(5);
 /// How often the thread that asks looks whether the host stops.
 const TEST_TICK: Duration = Duration::from_millis(500);
 
@@ -134,7 +134,7 @@ pub fn target(options: &MountOptions, lun: &LunSpec, volume: VolumeId, reservati
     match (options.fence_qmp.clone(), reservation) {
         (_, Some(reservation)) => Arc::new(Reserved { spec, reservation }),
         (Some(socket), None) => Arc::new(Exports::new(socket, spec, volume_name(&volume))),
-        (None, None) => Arc::new(Server { spec, volume }),
+        (None, None) => Arc::new(Server::new(spec, volume, options.fence_lease)),
     }
 }
 
@@ -300,6 +300,9 @@ impl Fencer {
             _ if is_fenced_until_restart => Ok(FenceMethod::Reservation),
             _ if is_accepted => Ok(FenceMethod::Lease),
             Some(why) => Err(FenceFailure::NoMethod(why)),
+            None if self.target.needs_consent_to_lease() => {
+                Err(FenceFailure::NoMethod("its writes may still be on their way, and the NBD server cannot reject them".into()))
+            }
             None if !self.is_shared_disk => Ok(FenceMethod::Lease),
             None => Err(FenceFailure::NoMethod("its kernel may still hold writes, and the LUN cannot reject them".into())),
         };

@@ -11,7 +11,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 /// Time limit of the program.
-pub(crate) const TIME: Duration = Duration::from_secs(120);
+pub(crate) const TIME: Duration = Duration::from_mins(2);
 /// How often the core is asked.
 pub(crate) const POLL: Duration = Duration::from_millis(20);
 /// Runs `$0` beside a watcher in the same process group. The watcher reads from the daemon, and gets nothing until the daemon has ended,
@@ -95,14 +95,14 @@ mod tests {
 
     /// The arguments that the program got, and the ID of its child.
     fn arguments(out: &Path) -> (String, String) {
-        luna_wait::wait_until("the program starts", Duration::from_secs(60), || out.exists()).unwrap();
+        luna_wait::wait_until("the program starts", Duration::from_mins(1), || out.exists()).unwrap();
         let text = std::fs::read_to_string(out).unwrap();
         let (arguments, child) = text.trim().rsplit_once(' ').unwrap();
         (arguments.to_owned(), child.to_owned())
     }
 
     fn ends(pid: &str) -> bool {
-        luna_wait::wait_until("the process exits", Duration::from_secs(60), || !is_alive(pid)).is_ok()
+        luna_wait::wait_until("the process exits", Duration::from_mins(1), || !is_alive(pid)).is_ok()
     }
 
     /// Regression test: the children of a program continued, and the program itself when its result was needed no more.

@@ -9,6 +9,7 @@ use luna_format::{Incarnation, Slot, VolumeId};
 use luna_lun::host::client_name;
 use luna_lun::{FenceOutcome, LunSpec, Reservation};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A target that may be able to fence.
@@ -57,6 +58,12 @@ pub trait FenceTarget: Send + Sync {
         false
     }
 
+    /// Whether the target has failed to fence, and the administrator has not accepted the lease instead with a mount option. A write can wait
+    /// in an NBD server, or in a proxy before it, for longer than any lease.
+    fn needs_consent_to_lease(&self) -> bool {
+        false
+    }
+
     /// Whether a restart of the target undoes a fence.
     fn forgets_fences(&self) -> bool {
         false
@@ -77,6 +84,17 @@ pub struct Server {
     pub spec: LunSpec,
     /// Part of the client names, which tells volumes apart.
     pub volume: VolumeId,
+    /// The mount has the option `fence=lease`.
+    accepts_lease: bool,
+    /// The answer to the last fence request. Another program may have taken the server's place since the mount.
+    cannot_fence: AtomicBool,
+}
+
+impl Server {
+    /// `accepts_lease`: the mount has the option `fence=lease`.
+    pub fn new(spec: LunSpec, volume: VolumeId, accepts_lease: bool) -> Self {
+        Self { spec, volume, accepts_lease, cannot_fence: AtomicBool::new(false) }
+    }
 }
 
 /// A LUN with persistent reservations. Every host has registered its key before its first write.
@@ -93,7 +111,13 @@ impl FenceTarget for Server {
     }
 
     fn fence(&self, slot: Slot, incarnation: Incarnation, _key: u64) -> FenceOutcome {
-        luna_lun::client_fence(&self.spec, &client_name(&self.volume, slot), incarnation)
+        let outcome = luna_lun::client_fence(&self.spec, &client_name(&self.volume, slot), incarnation);
+        self.cannot_fence.store(matches!(outcome, FenceOutcome::CannotFence(_)), Ordering::Relaxed);
+        outcome
+    }
+
+    fn needs_consent_to_lease(&self) -> bool {
+        !matches!(self.spec, LunSpec::Path(_)) && !self.accepts_lease && self.cannot_fence.load(Ordering::Relaxed)
     }
 }
 

@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn only_what_nobody_waits_for_is_left_out_of_the_mail() {
         let report = encode_packet(&Packet::Activity(vec![7; 9000])).into();
-        assert!(matches!(decode_packet(&for_mail(&report)), Some(Packet::Activity(bytes)) if bytes.is_empty()));
+        std::assert_matches!(decode_packet(&for_mail(&report)), Some(Packet::Activity(bytes)) if bytes.is_empty());
         let space = encode_packet(&Packet::Space(vec![7; 9000])).into();
         assert_eq!(for_mail(&space), space);
         for exchange in Exchange::ALL {

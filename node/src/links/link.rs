@@ -165,10 +165,8 @@ impl<C> Link<C> {
 
     /// The peer has received all messages up to `ack`.
     pub fn acked(&mut self, ack: u64) {
-        while self.unacked.front().is_some_and(|n| n.seq <= ack) {
-            if let Some(n) = self.unacked.pop_front() {
-                self.unacked_bytes -= n.payload.len();
-            }
+        while let Some(n) = self.unacked.pop_front_if(|n| n.seq <= ack) {
+            self.unacked_bytes -= n.payload.len();
         }
     }
 
@@ -425,7 +423,7 @@ mod tests {
         let mut link = Link::new(0);
         assert!(link.send(0, vec![1]).is_none(), "no connection");
         assert_eq!(numbers(&link.attach(0, 'a', 0)), [1]);
-        assert!(matches!(link.send(0, vec![2]), Some(LinkFrame::Data(Numbered { seq: 2, .. }, 0))));
+        std::assert_matches!(link.send(0, vec![2]), Some(LinkFrame::Data(Numbered { seq: 2, .. }, 0)));
         let due: Vec<(u64, Vec<u64>, bool)> = (0..=4500)
             .step_by(500)
             .map(|now| (now, link.maintain(now)))

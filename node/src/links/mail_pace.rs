@@ -10,7 +10,7 @@
 //!
 //! A busy peer is likely to turn to this host next, because locks are managed by all hosts.
 //!
-//! Invariant: every mailbox is read regularly without any announcement, because earlier releases make none.
+//! Invariant: every mailbox is read regularly without any announcement, so a lost announcement only delays a message.
 
 use crate::links::exchange::Exchange;
 use crate::links::wire::{Packet, decode_packet};

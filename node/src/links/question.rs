@@ -1,7 +1,7 @@
 //! Asks a host when its last heartbeat reached its LUN, which shows whether another LUN is a copy (`luna_cluster::origin`).
 //!
 //! Question and answer travel in the handshake, in the field `received` of each [`Hello`], which has no other use for a caller without a
-//! slot. Earlier releases complete the handshake and answer 0.
+//! slot. The answer 0 means that the host does not tell.
 //!
 //! Invariant: no frame is sent, so nothing reaches the membership core or the lock manager of the other host.
 

@@ -1,7 +1,7 @@
 //! The mailboxes on the LUN: a ring of numbered blocks for each slot. The caller passes the time.
 //!
 //! Invariants:
-//! - A reader follows one incarnation. The ring outlives it, and earlier releases count from 1 again in each.
+//! - A reader follows one incarnation. The ring outlives it, and may have blocks of others with any number.
 //! - An incarnation never writes two different blocks with one number. A reader could join parts of different messages.
 //! - A block that is lost or unreadable costs only its own messages, which the link sends again.
 //! - No content of a ring makes this host panic or allocate memory without limit.
@@ -92,7 +92,7 @@ pub(super) struct RingWriter {
 }
 
 impl RingWriter {
-    /// Continues after the highest number in the ring, because readers of earlier releases wait for that block even from a new incarnation.
+    /// Continues after the highest number in the ring.
     pub(super) fn open(rings: &Rings, (slot, incarnation): (Slot, Incarnation)) -> Result<Self> {
         let number = highest_number(&rings.scan(slot)?);
         Ok(Self { slot, head: MailHead { incarnation, number, ..MailHead::new_zeroed() }, unwritten: VecDeque::new(), failed_attempts: 0 })

@@ -18,13 +18,12 @@ use crate::state::MountState;
 use crate::state::health::silent_luns;
 use luna_cluster::KnownSize;
 use luna_control::command::LunCommand;
-use luna_control::paste;
 use luna_control::reply;
 use luna_control::state::LunState;
 use luna_control::volume::{Lun, Luns, MapState, Progress, Removal, Role, Room};
 use luna_dlm::Mode;
 use luna_format::ag::{SEGMENT_BLOCKS, SegmentType, segment};
-use luna_format::cluster::{EVENT_LUN_ADDED, EVENT_LUN_LEAVES, MAP_LEVEL};
+use luna_format::cluster::{EVENT_LUN_ADDED, EVENT_LUN_LEAVES};
 use luna_format::map::{
     Entry, LAST_COPY_BLOCK, LUN_EMPTY, LUN_KNOWN, LUN_LEAVING, LUN_NONE, LUN_USED, Label, LunEntry, MAX_LUNS, Map, name_field,
 };
@@ -78,14 +77,14 @@ fn status(mount: &MountState) -> Result<Luns, ChangeError> {
     let address = |n: usize| mount.luns.get(n).map(|lun| lun.spec.to_string());
     let Some(map) = data.map() else {
         let bytes = data.geometry().size_bytes;
-        let id = Some(chosen_lun::id_text(&mount.sb.lun_id));
+        let id = chosen_lun::id_text(&mount.sb.lun_id);
         let lun = Lun { number: 0, id, lun: address(0), bytes, state: LunState::InUse, data_bytes: bytes, role: None };
         return Ok(Luns { version: 0, luns: vec![lun], ..Luns::default() });
     };
     let chunk = map.chunk_blocks() * BLOCK_U64;
     let one = |(n, l): (usize, &LunEntry)| Lun {
         number: n,
-        id: Some(chosen_lun::id_text(&l.id)),
+        id: chosen_lun::id_text(&l.id),
         lun: Some(address(n).unwrap_or_else(|| l.name())),
         bytes: l.blocks * BLOCK_U64,
         state: lun_state(l.state),
@@ -185,24 +184,18 @@ impl Change<'_> {
             close_unused(self.mount, self.data, &map);
             return Ok(map);
         }
-        let level = self.mount.host.inspect(|c, _, _| c.settings().level).max(1);
-        if level < MAP_LEVEL {
-            let dir = paste::path(&self.mount.options.dir);
-            return Err(ChangeError::FeatureLevel { level, dir });
-        }
         let lun = self.mount.luns.first().ok_or(ChangeError::NotOpen)?;
         Ok(Arc::new(Map::of_one_lun(&self.superblock()?, &lun.spec.to_string())))
     }
 
-    /// Makes the first map of the volume valid. That is irreversible, so every check that works without a map comes first: an older host
-    /// may be unable to stop FUSE bypass, a host may not see the new LUNs, or another volume may be claiming them.
+    /// Makes the first map of the volume valid. That is irreversible, so every check that works without a map comes first: a host
+    /// may not see the new LUNs, or another volume may be claiming them.
     fn begin_map(&self, (first, sb): (&Map, &Superblock), new: &[NewLun], prepared: Instant) -> Result<(), ChangeError> {
         let entries: Vec<LunEntry> = new.iter().map(|lun| lun.entry).collect();
         first_map::ask(self.mount, &entries, &|| self.mover.check())?;
         std::thread::sleep(CLAIM_SETTLING_TIME.saturating_sub(prepared.elapsed()));
         self.check_labels(new, sb)?;
         self.mover.wait_for_hosts(Some(OPEN_TIMEOUT))?;
-        // Older releases must not mount the volume from now on.
         let version = copies::publish(&**self.data, sb)?;
         // With a map, the last superblock copy lives in the front, because the end of the volume can move.
         let last = sb.seal(self.mount.volume_id, sb.total_blocks - 1, version);
@@ -319,9 +312,7 @@ impl Change<'_> {
         let prepared = Instant::now();
         self.check_labels(new, sb)?;
         if self.data.map().is_none() {
-            let begun = self.begin_map((map, sb), new, prepared);
-            first_map::end(self.mount);
-            begun?;
+            self.begin_map((map, sb), new, prepared)?;
         }
         for lun in new {
             let open = lun.open.get().cloned().ok_or(ChangeError::NotOpen)?;
@@ -368,7 +359,7 @@ impl Change<'_> {
             let lacks = |k: &KnownSize| numbers.iter().find(|n| k.luns >> **n & 1 == 0 || u64::from(k.map) < valid);
             let Some((name, number)) = all.iter().find_map(|(name, known, _)| Some((name, lacks(known)?))) else { return Ok(()) };
             if begun.elapsed() > OPEN_TIMEOUT {
-                let lun = self.mount.luns.get(*number).map(|lun| lun.spec.to_string()).unwrap_or_default();
+                let lun = self.mount.luns.get(*number).map_or_default(|lun| lun.spec.to_string());
                 return Err(ChangeError::NotSeen { host: name.clone(), lun });
             }
             self.mover.check()?;
@@ -527,7 +518,7 @@ impl Change<'_> {
 
     /// The address of a LUN on this host.
     fn address(&self, number: usize) -> String {
-        self.mount.luns.get(number).map(|lun| lun.spec.to_string()).unwrap_or_default()
+        self.mount.luns.get(number).map_or_default(|lun| lun.spec.to_string())
     }
 
     fn tell_leaving(&self, from: usize, into: Option<usize>) {

@@ -10,7 +10,6 @@ use luna_format::map::{LUN_USED, MAX_LUNS, Map};
 use luna_label::content::{Found, identify};
 use luna_label::luns::{label, open};
 use luna_lun::{LunError, LunSpec};
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 /// Time limit for reading the label of a device. A device without a working path may never reply.
@@ -22,7 +21,7 @@ const ID_PREFIX: &str = "id=";
 
 /// The identity of a LUN as text.
 pub(crate) fn id_text(id: &[u8; 16]) -> String {
-    id.iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(id)
 }
 
 /// The number of the LUN that `text` means: a number, an address on this host, or `id=` and an identity.
@@ -72,21 +71,19 @@ enum Content {
 
 /// `None`: it cannot be read, or not in time.
 fn read_content(spec: &LunSpec, volume: VolumeId) -> Option<Content> {
-    let (sender, result) = channel();
     let address = spec.clone();
-    std::thread::spawn(move || {
-        let read = || -> Result<Content, LunError> {
-            let disk = open(&address)?;
-            if let Some(label) = label(&*disk)? {
-                let id = label.id().filter(|_| label.volume == volume);
-                return Ok(id.map_or(Content::Other, Content::Lun));
-            }
-            let found = identify(&*disk)?;
-            Ok(if matches!(found, Found::Luna(Some((id, _))) if id == volume) { Content::Unlabelled } else { Content::Other })
-        };
-        sender.send(read())
-    });
-    result.recv_timeout(READ_TIMEOUT).ok()?.ok()
+    let read = move || -> Result<Content, LunError> {
+        let disk = open(&address)?;
+        if let Some(label) = label(&*disk)? {
+            return Ok(match label.id() {
+                Some(id) if label.volume == volume => Content::Lun(id),
+                _ => Content::Other,
+            });
+        }
+        let found = identify(&*disk)?;
+        Ok(if matches!(found, Found::Luna(Some((id, _))) if id == volume) { Content::Unlabelled } else { Content::Other })
+    };
+    luna_sys::threads::finish_within("luna-label", READ_TIMEOUT, read).ok()??.ok()
 }
 
 #[cfg(test)]

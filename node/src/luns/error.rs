@@ -2,7 +2,6 @@
 
 use crate::error::NodeError;
 use luna_control::paste;
-use luna_format::cluster::MAP_LEVEL;
 use luna_format::map::MAX_LUNS;
 use luna_lun::{LunError, LunSpec};
 use std::io;
@@ -25,8 +24,6 @@ pub(crate) enum ChangeError {
     AlreadyGrowing,
     #[error("the LUNs of the volume are being changed; try again")]
     Changing,
-    #[error("the volume has feature level {level}; 'luna tune {dir} level={MAP_LEVEL}' allows several LUNs")]
-    FeatureLevel { level: u32, dir: String },
     #[error("the LUN is not open")]
     NotOpen,
     #[error("a LUN is not open")]

@@ -1,11 +1,9 @@
 //! Before a volume gets its first map, asks the other hosts whether they could use it.
 //!
-//! That map is irreversible: earlier releases cannot mount the volume any more. So a command that has to fail because a host does not see
-//! the new LUN must find that out first. Hosts of earlier releases also stop FUSE bypass when they are asked.
+//! That map is irreversible. So a command that has to fail because a host does not see the new LUN must find that out first.
 //!
-//! A host that ignores the messages, because it is an earlier version or has no TCP connection, is not
-//! waited for. It can still refuse the map later (`crate::luns::map`). Cost: three small messages for each host, once in the life of a
-//! volume.
+//! A host that has no TCP connection is not waited for. It can still refuse the map later (`crate::luns::map`). Cost: three small messages
+//! for each host, once in the life of a volume.
 
 use crate::links::exchange::Exchange;
 use crate::luns::error::ChangeError;
@@ -37,12 +35,12 @@ struct Wanted {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Message {
-    /// Could this host use a map with these LUNs? An empty list means that the map is valid, or the command has failed.
+    /// Could this host use a map with these LUNs? 0.7.0 ends its questions with an empty list, which needs no answer.
     Question(u64, Vec<Wanted>),
     Answer(u64, Answer),
 }
 
-/// Fails if a host could not use a map with these LUNs. The caller must call [`end`] afterwards.
+/// Fails if a host could not use a map with these LUNs.
 pub(crate) fn ask(mount: &MountState, luns: &[LunEntry], check: &dyn Fn() -> Result<(), ChangeError>) -> Result<(), ChangeError> {
     let number = fastrand::u64(1..);
     mount.migration.begin_poll(number);
@@ -73,11 +71,6 @@ pub(crate) fn ask(mount: &MountState, luns: &[LunEntry], check: &dyn Fn() -> Res
         check()?;
         std::thread::sleep(POLL_INTERVAL);
     }
-}
-
-/// Lets hosts of earlier releases resume FUSE bypass, if the volume has no map.
-pub(crate) fn end(mount: &MountState) {
-    send_to_all(mount, &Message::Question(0, Vec::new()));
 }
 
 /// Returns slot and name of the hosts that have a connection to this one.

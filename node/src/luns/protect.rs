@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 /// Interval for checking whether the volume has changed. This reads nothing from the LUN.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause after a failure, for example on a full thin-provisioned LUN.
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// How long a command waits for the lock `MountState::layout_change`, which an update may hold for a moment.
 pub(crate) const MAX_UPDATE_TIME: Duration = Duration::from_secs(1);
@@ -115,7 +115,7 @@ fn try_update(mount: &MountState, volume: &Volume, data: &Span) -> Result<bool> 
 
 fn current_copy(mount: &MountState, data: &Span) -> Result<GroupCopy> {
     let (_, version, sb) = newest_superblock(data)?;
-    let level = mount.host.inspect(|cluster, _, _| cluster.settings().level).max(1);
+    let level = mount.host.inspect(|cluster, _, _| cluster.settings().level);
     let retention_seconds = mount.host.inspect(|cluster, _, _| cluster.retention_seconds());
     let is_linear = data.map().is_none_or(|map| map_backup::is_linear(&map));
     Ok(GroupCopy { sb: mbr::added_to(&sb), version, level, retention_seconds, is_linear })

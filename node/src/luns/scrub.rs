@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause between passes doubles from the first to the second value while bad blocks keep turning up.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
-const MAX_PAUSE: Duration = Duration::from_secs(600);
+const MAX_PAUSE: Duration = Duration::from_mins(10);
 /// A failing LUN must not displace all other events.
 const MAX_REPORTS: usize = 64;
 /// Zeroing a log block this far ahead of the newest record cannot race with the write of its own record.

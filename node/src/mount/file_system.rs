@@ -101,7 +101,6 @@ pub(super) fn create_fs(
     let wake = Arc::clone(&started_reaper);
     let fs =
         Fs::new(Arc::clone(&volume), Arc::clone(&posix), Arc::new(move |ino| wake.get().into_iter().for_each(|reaper| reaper.wake(ino))));
-    fs.follow_level();
     if mount.options.sync {
         fs.sync_all_changes();
     }

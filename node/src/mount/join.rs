@@ -4,7 +4,7 @@
 use super::notices::{JoinResult, manage};
 use super::threads::{TICK, spawn};
 use crate::cluster::blocks::{self, ClusterDisk};
-use crate::cluster::host::{DiskJob, Host, Notice, RouterInput, now_ms};
+use crate::cluster::host::{DiskJob, Host, Notice, RouterInput};
 use crate::devices::claim::ClusterContext;
 use crate::devices::luns::HeldLuns;
 use crate::disks::table::AttachedDisks;
@@ -35,10 +35,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// How long the first mount of a volume waits until its feature level is stored.
-const LEVEL_MS: u64 = 2000;
 /// Time limit for joining, in addition to twice the time W.
-const JOIN_SLACK: Duration = Duration::from_secs(60);
+const JOIN_SLACK: Duration = Duration::from_mins(1);
 /// If joining takes longer, the user is told why.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 const KEY_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -242,29 +240,13 @@ pub(super) fn reconnect_with_name(
     Ok((data, beats))
 }
 
-/// Makes the mount option `fence=` a setting of the volume, if the disk has no reservations.
+/// Makes the mount option `fence=` a setting of the volume, if the storage cannot fence.
 pub(super) fn store_fence_setting(mount: &MountState, settings: &Settings) {
     let o = &mount.options;
     let value = if o.fence_watchdog { FENCE_WATCHDOG } else { FENCE_LEASE };
-    if (o.fence_watchdog || o.fence_lease) && mount.fencer.is_shared_disk && !mount.luns.has_reservation() && settings.fence != value {
+    let lacks_reservations = mount.fencer.is_shared_disk && !mount.luns.has_reservation();
+    let cannot_fence = lacks_reservations || mount.luns.has_unfenced_export();
+    if (o.fence_watchdog || o.fence_lease) && cannot_fence && settings.fence != value {
         mount.host.post(RouterInput::Cluster(cluster::Input::Set { key: "fence", value }));
-    }
-}
-
-/// The first host of a new volume allows all features that it supports. If another host joins at the same time, the volume may stay at a lower
-/// level, until `luna tune` raises it.
-pub(super) fn use_newest_level(mount: &MountState) {
-    let value = luna_format::cluster::FEATURE_LEVEL;
-    if mount.host.inspect(|c, _, _| c.member_reports()).iter().any(|(.., level)| *level < value) {
-        return;
-    }
-    mount.host.post(RouterInput::Cluster(cluster::Input::Set { key: "level", value }));
-    let begun = now_ms();
-    // a script may make a snapshot next
-    while mount.host.inspect(|c, _, _| c.settings().level) < value && now_ms() < begun + LEVEL_MS {
-        std::thread::sleep(Duration::from_millis(2));
-    }
-    if let Some(fs) = mount.fs() {
-        fs.follow_level();
     }
 }

@@ -70,7 +70,7 @@ impl<'a> Members<'a> {
                 listed.push(Listed { slot, incarnation: owner.incarnation, host_id: owner.host_id, heartbeat });
             }
         }
-        let settings = record.map(|record| record.settings).unwrap_or_default();
+        let settings = record.map_or_default(|record| record.settings);
         Ok(Self { disk, volume, sb: *sb, heartbeats, listed, settings })
     }
 

@@ -25,10 +25,6 @@ impl Membership {
 }
 
 impl Cluster for Membership {
-    fn feature_level(&self) -> u32 {
-        self.host.inspect(|core, _, _| core.settings().level)
-    }
-
     fn is_degraded(&self) -> bool {
         !self.host.gate().is_open() || self.host.inspect(|_, _, view| view.is_some_and(|view| !view.dead.is_empty()))
     }

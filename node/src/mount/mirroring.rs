@@ -4,7 +4,7 @@
 //! - A new mirror is filled while no request and no command is in progress, so it lacks no handle, lock or attached image.
 //! - As in a restart, nothing waits without a time limit while requests are paused.
 
-use super::threads::{finish_within, poll_within};
+use super::threads::poll_within;
 use crate::cluster::host::{RouterInput, Witness};
 use crate::commands::control::Socket;
 use crate::options::Supervision;
@@ -82,7 +82,8 @@ pub(super) fn create(mount: &Arc<MountState>, supervision: &Supervision, fuse: &
     let paused = fuse.pause(fs)?;
     poll_within(MAX_STEP_TIME, || paused.has_only_lock_waiters().then_some(())).ok_or(Delay::Busy("a slow request of an application"))?;
     let thread_fs = Arc::clone(fs);
-    finish_within(MAX_STEP_TIME, move || thread_fs.write_buffers())?.ok_or(Delay::Busy("writing buffered data"))??;
+    luna_sys::threads::finish_within("luna-pause", MAX_STEP_TIME, move || thread_fs.write_buffers())?
+        .ok_or(Delay::Busy("writing buffered data"))??;
     supervision.supervisor.keep(memory, fuse.connection()?, control.listener.try_clone()?, mount.disks.owner())?;
     install(mount, fs, supervision, &mirror);
     // A lock that a waiter gets from here on enters the mirror by itself.

@@ -15,6 +15,7 @@ mod continuity;
 mod file_system;
 mod join;
 mod leave;
+mod level;
 pub mod members;
 mod membership;
 pub mod memory;
@@ -41,10 +42,9 @@ use crate::state::MountState;
 use crate::state::ending::Ending;
 use crossbeam_channel::Receiver;
 use file_system::{create_fs, mount_fs, start_mail};
-use join::{join, listen, reconnect_with_name, start_cluster, store_fence_setting, use_newest_level};
+use join::{join, listen, reconnect_with_name, start_cluster, store_fence_setting};
 use leave::{leave, limit_unmount_time, stop_watchdog_when_idle};
 use luna_cluster as cluster;
-use luna_format::superblock::COMPAT_NEWEST_LEVEL;
 use luna_format::{BLOCK_U64, Incarnation, Slot, VolumeId};
 use luna_fs::fuse::FuseMount;
 use luna_lun::{Disk, LunSpec, OpenOptions, Reminder};
@@ -144,13 +144,11 @@ fn mount_once(mut options: MountOptions, interrupted: Option<&Interrupted<'_>>) 
         .and_then(|()| reconnect_with_name(&mount, &unnamed, (slot, incarnation)))
         .inspect(|(data, _)| provenance.record(data))
         .and_then(|(data, beats)| {
+            level::raise(&mount)?;
             let fs = create_fs(&mount, &data, &beats, (slot, incarnation), None)?;
             start_mail(&mount, &beats, (slot, incarnation))?;
             let (fuse, control) = interrupted.map_or_else(|| mount_fs(&mount, &fs), |interrupted| interrupted.take_over(&mount, &fs))?;
             store_fence_setting(&mount, &found.settings);
-            if found.is_new && sb.compat & COMPAT_NEWEST_LEVEL != 0 {
-                use_newest_level(&mount);
-            }
             let fuse = Arc::new(fuse);
             readiness::follow(&mount, &fuse, &control).map(|()| (fuse, control))
         });

@@ -8,9 +8,8 @@ use crate::error::NodeError;
 use crate::state::MountState;
 use crate::state::resumption::{NotedLun, REFUSED_FLUSH, Resumption};
 use luna_cluster::Input;
-use luna_control::paste;
 use luna_control::resume::{BOOT_FIXED_KERNEL, ResumeMode, has_resend_fixes};
-use luna_format::cluster::{FENCE_WATCHDOG, RESUME_KEY, RESUME_LEVEL};
+use luna_format::cluster::{FENCE_WATCHDOG, RESUME_KEY};
 use luna_fs::fuse::restart::SavedSession;
 use luna_fs::fuse::{FuseMount, resend};
 use luna_lun::LunSpec;
@@ -23,7 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_SETTING_WAIT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Each attempt to create the mirror may pause the VMs, so the delay between two doubles up to this.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
 
 /// Call it before this host joins.
 pub(super) fn watch_membership(mount: &Arc<MountState>) {
@@ -150,9 +149,8 @@ impl Readiness {
 }
 
 fn find_obstacle(mount: &MountState, can_resend: bool) -> Option<String> {
-    let (settings, members) = mount.host.inspect(|core, _, _| (*core.settings(), core.member_reports()));
+    let settings = mount.host.inspect(|core, _, _| *core.settings());
     let luns = present_luns(mount);
-    let dir = paste::word(&mount.options.dir.to_string_lossy());
     if mount.options.read_only {
         return Some("the mount is read-only; unmount the volume and mount it read-write".into());
     }
@@ -172,12 +170,5 @@ fn find_obstacle(mount: &MountState, can_resend: bool) -> Option<String> {
     if mount.options.fence_cmd.is_some() || settings.fence == FENCE_WATCHDOG {
         return Some("fence_cmd and fence=watchdog power off a host whose daemon has failed; fence with reservations alone".into());
     }
-    if mount.options.supervision.is_none() {
-        return Some(format!("the supervisor runs an earlier release; run: luna restart {dir} -o resume"));
-    }
-    let raise = format!("run: luna tune {dir} level={RESUME_LEVEL}");
-    (settings.level < RESUME_LEVEL).then(|| match members.iter().find(|(.., level)| *level < RESUME_LEVEL) {
-        Some((host, ..)) => format!("{host} runs an earlier release; upgrade all hosts, then {raise}"),
-        None => format!("the volume has feature level {}; {raise}", settings.level.max(1)),
-    })
+    None
 }

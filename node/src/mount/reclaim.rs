@@ -47,7 +47,7 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// The deadline of the daemon that has left this mirror. Releases before 0.6.0 have none.
+    /// The deadline of the daemon that has left this mirror. `None` if it has not written its note.
     pub fn of(mirror: &Mirror) -> Option<Self> {
         let note = Note::read(mirror);
         Some(Self { last_heartbeat_ms: note.last_heartbeat_ms(), limit: note.limit? })

@@ -31,10 +31,3 @@ pub(super) fn poll_within<T>(limit: Duration, mut result: impl FnMut() -> Option
         }
     }
 }
-
-/// `work` continues after the time limit, so it must be harmless while the mount runs.
-pub(super) fn finish_within<T: Send + 'static>(limit: Duration, work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<Option<T>> {
-    let (sender, result) = std::sync::mpsc::channel();
-    luna_sys::threads::spawn("luna-pause", move || drop(sender.send(work())))?;
-    Ok(result.recv_timeout(limit).ok())
-}

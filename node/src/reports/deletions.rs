@@ -20,7 +20,7 @@ pub(crate) fn follow_retention(mount: &MountState) {
 
 /// Queues the new events for the membership log. Returns whether there were any.
 pub(crate) fn report(mount: &MountState, is_last: bool) -> bool {
-    let events = mount.volume().map(|volume| volume.take_image_events(is_last)).unwrap_or_default();
+    let events = mount.volume().map_or_default(|volume| volume.take_image_events(is_last));
     for event in &events {
         match event {
             ImageEvent::Deleted { path, bytes, cause } => {

@@ -25,7 +25,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of such events in this time. More would overwrite the history of the hosts in the log.
 const MAX_EVENTS: usize = 20;
 /// After this time, the same two writers are an event again.
-const REPEAT: Duration = Duration::from_secs(3600);
+const REPEAT: Duration = Duration::from_hours(1);
 /// After so many rounds, sends a report also if no file is open.
 const REPORT_EVERY: u32 = 30;
 /// If the wall clock has moved this far against the boot clock, it has been set.
@@ -43,7 +43,6 @@ pub(crate) fn run(mount: &MountState) {
         if let Some(fs) = mount.fs()
             && let Some(&me) = mount.member_id.get()
         {
-            fs.follow_level();
             let shortage = Shortage { has_data: has_waiting_data(mount), full_luns: full_luns(mount) };
             let is_short = !shortage.full_luns.is_empty() || mount.activity.full_luns().next().is_some();
             let mut report = mount.activity.own_report(fs, me.0);

@@ -18,18 +18,18 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of events in an hour that programs of this host have caused.
 const MAX_EVENTS_PER_HOUR: usize = 50;
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 /// By then, a host knows what others have allocated and freed.
 const SETTLED: Duration = Duration::from_secs(30);
 /// By then, a write that still waits for space was refused again, and the other hosts know it.
 const SPACIOUS: Duration = Duration::from_secs(10);
 /// The same if this host cannot ask all others. One that does wait says so again.
-const PROBABLY_SPACIOUS: Duration = Duration::from_secs(300);
+const PROBABLY_SPACIOUS: Duration = Duration::from_mins(5);
 /// Looking up a path waits for directory locks, which a failed host may hold. That must not delay the write-back of an unmount for long.
 const MAX_PATH_LOOKUP: Duration = Duration::from_secs(5);
 
 /// Queues an event. If `subject` is too long, its beginning is left out: the end of a path says more. `line` is for the logs of all hosts, and is
-/// all that earlier versions of Luna show of a kind that they do not know.
+/// all that the previous release shows of a kind that it does not know.
 pub(crate) fn tell(mount: &MountState, kind: u16, value: u64, subject: &str, line: &'static str) {
     debug_assert!(line.len() < TEXT_BYTES - 8, "the rest is the time");
     let event = Event { kind, value, subject: tail(subject).to_owned(), line };
@@ -44,14 +44,12 @@ fn tail(text: &str) -> &str {
 /// Queues the events of the latest rollbacks before this daemon exits. Call it while the file system can still look up paths.
 pub(crate) fn flush_rollbacks(mount: &Arc<MountState>) {
     let mount = Arc::clone(mount);
-    let (sender, finished) = crossbeam_channel::bounded(1);
-    let reporter = luna_sys::threads::spawn("luna-rollbacks", move || {
+    let reported = luna_sys::threads::finish_within("luna-rollbacks", MAX_PATH_LOOKUP, move || {
         if let Some(fs) = mount.fs() {
             Watch::default().report_rollbacks(&mount, fs);
         }
-        let _ = sender.send(());
     });
-    if reporter.is_err() || finished.recv_timeout(MAX_PATH_LOOKUP).is_err() {
+    if !matches!(reported, Ok(Some(()))) {
         tracing::warn!("the latest rollback may be missing from 'luna events'");
     }
 }
@@ -130,7 +128,7 @@ impl Watch {
         }
         let me = mount.member_id.get();
         let is_known = |m: &(Slot, Incarnation)| Some(m) == me || mount.activity.data_waits(m.0, m.1, mount.peers.is_up(m.0)).is_some();
-        // an earlier version does not know this event
+        // the previous release may not know this event
         let first = members.iter().find(|m| is_known(m));
         if !is_told || !full.is_empty() || first != me || mount.activity.full_luns().next().is_some() {
             self.storage_free_since = None;

@@ -3,7 +3,7 @@
 //! In each round of `reports::exchange`, each host sends the counters of its open files to the hosts that it is connected to. All hosts
 //! compute the rates from two reports, and notice when two hosts write one disk at the same time. QEMU usually prevents that with image
 //! locks, but some programs switch these off. The report is followed by the version of Luna, what waits for space, the commit,
-//! the block devices, and the deleted disks. Earlier releases send only the first of these, and ignore the rest.
+//! the block devices, and the deleted disks. A reader ignores the parts that a later release appends.
 //!
 //! Invariant: nothing here is needed for correct data. A lost report only makes a number older.
 
@@ -27,7 +27,7 @@ const MAX_DELETED_BYTES: usize = 16 << 10;
 /// and then the other.
 const KEPT: usize = 4;
 /// Interval for searching the paths of open files, which may read many directories. Shorter if a file without a known path was opened.
-const PATHS_EVERY: Duration = Duration::from_secs(300);
+const PATHS_EVERY: Duration = Duration::from_mins(5);
 const NEW_PATHS_EVERY: Duration = Duration::from_secs(10);
 /// The version of this program.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -96,13 +96,13 @@ pub(crate) struct HostReports {
     version: String,
     /// Empty if the host has sent none.
     commit: String,
-    /// `None`: an earlier version, which does not say it.
+    /// `None` until the host has sent it.
     shortage: Option<Shortage>,
-    /// `None` for an earlier release.
+    /// `None` until the host has sent it.
     pub(crate) devices: Option<Devices>,
-    /// `None` for an earlier release.
+    /// `None` until the host has sent it.
     pub(crate) deleted: Option<Vec<DeletedDisk>>,
-    /// Its mount point. `None` for an earlier release.
+    /// Its mount point. `None` until the host has sent it.
     dir: Option<String>,
     received: Option<Instant>,
     reports: VecDeque<Report>,
@@ -344,9 +344,25 @@ impl Activity {
 
     /// The disks that more than one host writes now, for `status`.
     pub(crate) fn conflicts(&self) -> Vec<status::Conflict> {
-        let conflicts = self.conflicts.lock();
-        let now = conflicts.iter().filter(|c| c.seen.elapsed() < TOO_OLD);
-        now.map(|c| status::Conflict { file: c.path.clone(), inode: c.ino, slots: c.slots.iter().copied().collect() }).collect()
+        let describe = |c: &Conflict| status::Conflict {
+            file: c.path.clone(),
+            inode: c.ino,
+            slots: c.slots.iter().copied().collect(),
+            last_writer: None,
+        };
+        let mut now = Vec::from_iter(self.conflicts.lock().iter().filter(|c| c.seen.elapsed() < TOO_OLD).map(describe));
+        for conflict in &mut now {
+            conflict.last_writer = self.last_writer(conflict);
+        }
+        now
+    }
+
+    /// `None` unless all the writers have reported when they began.
+    fn last_writer(&self, conflict: &status::Conflict) -> Option<Slot> {
+        let hosts = self.hosts.lock();
+        let start_of = |slot: &Slot| Some((hosts.get(slot)?.reports.back()?.file(conflict.inode)?.first_write_ms, *slot));
+        let starts: Vec<_> = conflict.slots.iter().map(start_of).collect::<Option<_>>()?;
+        starts.into_iter().max().map(|(_, slot)| slot)
     }
 
     /// All open files of all hosts, for the command `disks`.
@@ -452,7 +468,7 @@ mod tests {
         assert!(postcard::from_bytes::<Report>(&[0; 99]).is_ok());
     }
 
-    /// The bytes of an earlier version end with the report, and it ignores what follows.
+    /// Each part after the report is optional, so that `luna status` can name the version of any host.
     #[test]
     fn reports_of_other_versions_are_read() {
         let (activity, report) = (Activity::default(), Report { at_ms: 5, files: vec![FileReport { ino: 7, ..FileReport::default() }] });

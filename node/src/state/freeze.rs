@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 
 /// The membership log is a ring of about a thousand records. Hourly freezes must not push the failures of hosts out of it.
 const MAX_EVENTS_PER_DAY: usize = 4;
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 /// The steps of a freeze, in their order. The order of the variants is part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Step {
-    /// Only asks for a reply, which a host of an earlier release does not send.
+    /// Only asks for a reply.
     Probe,
     /// The host takes part in this freeze, and refuses others.
     Reserve,

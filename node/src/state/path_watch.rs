@@ -24,7 +24,7 @@ pub(crate) struct Sample {
 /// The name of the host is part of it, because a cloned system disk says nothing about the cables of its new host.
 pub(crate) fn file_for(host: &str, volume: &[u8; 16], lun: &[u8; 16]) -> PathBuf {
     let hash = luna_lun::host::host_id(&format!("{host} {:x} {:x}", u128::from_be_bytes(*volume), u128::from_be_bytes(*lun)));
-    Path::new(DIRECTORY).join(format!("{:032x}", u128::from_be_bytes(hash)))
+    Path::new(DIRECTORY).join(hex::encode(hash))
 }
 
 fn load(file: &Path) -> usize {

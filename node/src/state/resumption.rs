@@ -70,11 +70,11 @@ pub(crate) struct Note {
     pub(crate) eviction: Option<Eviction>,
     /// A recent heartbeat that has renewed the lease, of the last daemon that has served requests.
     pub(crate) heartbeat_ms: u64,
-    /// The limit of the mount, for its supervisor. Releases before 0.6.0 do not note it.
+    /// The limit of the mount, for its supervisor.
     pub(crate) limit: Option<Limit>,
     pub(crate) crash_is_fatal_until_ms: u64,
     pub(crate) unmirrored_inodes: u64,
-    /// A supervisor of release 0.4.0 that has been superseded would take the exit of the newer one for a crash of its daemon.
+    /// 0.7.0 may have started this supervisor below another one, which would take its exit for a crash of its own daemon.
     pub(crate) supervisor_pid: Option<u32>,
     pub(crate) last: Option<Interruption>,
     pub(crate) lost_files: Vec<LostFile>,

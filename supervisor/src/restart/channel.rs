@@ -1,10 +1,8 @@
 //! The messages between a supervisor and its daemons.
 //!
 //! Invariants:
-//! - A supervisor may be of any other release, so every release must keep speaking this protocol. The saved state is opaque to it.
-//! - Both sides ignore unknown messages, except in release 0.3.0, where one ends the mount. A daemon therefore sends newer messages only
-//!   if [`PROTOCOL_VARIABLE`] is set, and a supervisor only in reply to one. Those of the mount option `resume` are exempt, because 0.3.0
-//!   refuses that option.
+//! - A supervisor may be of the previous or the next release, so both must speak this protocol. The saved state is opaque to it.
+//! - Both sides ignore unknown messages.
 
 use luna_node::Descriptors;
 use luna_sys::mapper::Number;
@@ -34,13 +32,19 @@ pub(super) const DAEMON: &str = "daemon";
 /// The exit status of a daemon that has lost the volume, and leaves its requests to the next one.
 pub(super) const EXIT_EVICTED: i32 = 75;
 
-/// A supervisor passes [`PROTOCOL_VERSION`] to its daemons in this environment variable. That of release 0.3.0 does not set it.
+/// A supervisor passes [`PROTOCOL_VERSION`] to its daemons in this environment variable.
 pub(super) const PROTOCOL_VARIABLE: &str = "LUNA_SUPERVISOR_PROTOCOL";
 pub(super) const PROTOCOL_VERSION: &str = "3";
 
-/// Whether the supervisor of this daemon knows the messages of protocol version 3.
-pub(super) fn has_current_supervisor() -> bool {
-    std::env::var(PROTOCOL_VARIABLE).ok().and_then(|version| version.parse::<u32>().ok()) >= Some(3)
+/// Fails unless the supervisor of this daemon speaks protocol version 3 or a later one.
+pub(super) fn require_current_supervisor() -> anyhow::Result<()> {
+    let version = std::env::var(PROTOCOL_VARIABLE).ok().and_then(|version| version.parse::<u32>().ok());
+    anyhow::ensure!(
+        version >= Some(3),
+        "the supervisor of this mount is too old; replace it with the 'luna restart -o on_evict' of 0.7.0 first, or migrate the VMs, \
+         unmount the volume, and mount it again"
+    );
+    Ok(())
 }
 
 /// The kernel's `SCM_MAX_FD`.
@@ -82,7 +86,7 @@ pub(super) struct Incident {
     pub(super) cause: String,
     pub(super) since_ms: u64,
     pub(super) crash_is_fatal_until_ms: u64,
-    /// Without it, the supervisor owns the devices of attached images. Since protocol version 3.
+    /// Without it, the supervisor owns the devices of attached images.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) device_owner: Option<Number>,
 }
@@ -116,8 +120,6 @@ pub(super) enum Message {
     HandOver(Order),
     /// To a successor, with the descriptors.
     Resume,
-    /// A successor is still working.
-    Alive,
     /// A successor exits without having changed anything.
     Failed { reason: String, may_be_outage: bool },
     /// A successor asks for [`Self::Committed`].
@@ -126,7 +128,7 @@ pub(super) enum Message {
     Committed,
     /// A successor accepts commands and signals.
     Serving { version: String },
-    /// A successor needs at least this much time. Since protocol version 2.
+    /// A successor is still working, and needs at least this much time.
     Needs(TimeLimits),
     /// To the first daemon of a mount with the option `resume`, instead of [`Self::Resume`].
     Mount,
@@ -134,11 +136,9 @@ pub(super) enum Message {
     Waits(String),
     /// The reply to [`Self::Mount`]. It asks for [`Self::Committed`].
     Mounted { device: String, lun: String },
-    /// Release 0.4.0 sends this to itself instead of [`Self::Succeed`].
-    Supervise { daemon: i32, arguments: Vec<OsString> },
     /// To the daemon after a crash, an eviction or a failed restart, instead of [`Self::Resume`].
     Reclaim(Incident),
-    /// A daemon has a mirror, and sends the descriptors to keep. This and the following are part of protocol version 3.
+    /// A daemon has a mirror, and sends the descriptors to keep.
     Resumable(Rescue),
     /// Why it has none.
     NotResumable(String),
@@ -243,7 +243,7 @@ mod tests {
             rustix::io::write(&theirs.0, text.as_bytes())?;
         }
         drop(theirs);
-        assert!(matches!(ours.receive_known()?, (Message::Committed, _)));
+        std::assert_matches!(ours.receive_known()?, (Message::Committed, _));
         assert!(ours.receive_known().is_err());
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The running daemon's side of a restart: checks the new executable, and exits with its state.
 
-use super::channel::{CLIENT, Channel, METRICS, MIRROR, Message, NEW_PROGRAM, OLD_PROGRAM, ON_EVICT, Order, STATE, has_current_supervisor};
+use super::channel::{CLIENT, Channel, METRICS, Message, NEW_PROGRAM, OLD_PROGRAM, ON_EVICT, Order, STATE};
 use super::child::OWN_PROGRAM;
 use super::{check, succession};
 use crate::log;
@@ -76,9 +76,7 @@ impl Restartable {
     /// Waits for the unmount. Call it from the main thread: if another one called exec, the guard would take the daemon for dead.
     pub fn wait(self) -> Result<()> {
         if let Some(supervisor) = &self.process.supervisor {
-            if has_current_supervisor() {
-                supervisor.send(&Message::CanSupervise)?;
-            }
+            supervisor.send(&Message::CanSupervise)?;
             supervisor.send(&Message::Serving { version: self.process.version.into() })?;
         }
         loop {
@@ -135,18 +133,12 @@ impl Process {
         Ok(())
     }
 
-    /// An earlier supervisor can neither take new descriptors nor replace itself, so this process becomes a second one below it.
-    fn supervisor_for(&self, request: &RestartRequest) -> Option<&Channel> {
-        let needs_new_supervisor = request.options.is_some() && !has_current_supervisor();
-        if needs_new_supervisor { None } else { self.supervisor.as_ref() }
-    }
-
     /// This may wait for systemd, so it comes before the pause. Every successor then inherits the runner like one of the first mount.
     fn start_added_runner(&self, request: &RestartRequest) -> Result<Option<Runner>> {
         let options = luna_client::fstab::split_options(request.options.as_deref().unwrap_or_default())?;
         let added = options.iter().rev().find_map(|option| option.strip_prefix("on_evict="));
         let (Some(program), None) = (added, &self.on_evict) else { return Ok(None) };
-        let lasting_pid = if self.supervisor_for(request).is_some() { std::os::unix::process::parent_id() } else { std::process::id() };
+        let lasting_pid = if self.supervisor.is_some() { std::os::unix::process::parent_id() } else { std::process::id() };
         Runner::start_watching(lasting_pid, Path::new(program.trim_matches('"')), &self.dir, self.log.as_deref()).map(Some)
     }
 
@@ -163,14 +155,9 @@ impl Process {
         self.pass_on(&mut descriptors)?;
         let order =
             Order { arguments: self.arguments_for(request), previous_version: self.version.into(), paused_at_ms: saved.paused_at_ms };
-        if let Some(supervisor) = self.supervisor_for(request) {
+        if let Some(supervisor) = &self.supervisor {
             supervisor.send_with(&Message::HandOver(order), &descriptors)?;
             signal_hook::low_level::exit(0);
-        }
-        // This copy survives the exec, because the earlier supervisor would take the end of the channel for a crash.
-        let _earlier_supervisor = self.supervisor.as_ref().map(|channel| rustix::io::dup(&channel.0)).transpose()?;
-        if let Some(mirror) = &self.mirror {
-            descriptors.put(MIRROR, mirror.try_clone()?);
         }
         let (ours, theirs) = Channel::pair()?;
         ours.send_with(&Message::HandOver(order), &descriptors)?;

@@ -23,10 +23,10 @@ use std::os::fd::OwnedFd;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-/// Applies unless `resume_within` is set. It is the only limit for a daemon of an earlier release, which notes no [`Deadline`].
-const MAX_WAIT: Duration = Duration::from_secs(600);
+/// Applies unless `resume_within` is set. It is the only limit for a daemon that has not noted a [`Deadline`].
+const MAX_WAIT: Duration = Duration::from_mins(10);
 /// With `on_evict`, the VMs can run elsewhere. This covers a path failover and the lease.
-const MAX_WAIT_WITH_ON_EVICT: Duration = Duration::from_secs(120);
+const MAX_WAIT_WITH_ON_EVICT: Duration = Duration::from_mins(2);
 /// A notification of the kernel that takes longer waits for a request, which only the abort of the connection can end.
 const MAX_NOTIFICATION_TIME: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -155,7 +155,7 @@ impl Rescuer {
     }
 
     fn stop_attached_images(&self, gap: &Gap) -> Result<()> {
-        // Below an earlier supervisor these differ, and a daemon of release 0.4.0 would use the second.
+        // These differ if 0.7.0 has started this supervisor below another one.
         let owners = BTreeSet::from([self.state.device_owner, stale::owner_of_process(std::process::id())]);
         loop {
             // Writes on the loop path wait for the next daemon, which fails them. Only then can their devices be removed.

@@ -52,7 +52,7 @@ impl Supervised {
             daemon: self.daemon.id().cast_signed(),
             rescue: self.rescuer.as_ref().map(|rescuer| rescuer.state.clone()),
             obstacle: self.daemon.announced.lock().obstacle.clone(),
-            reply: self.reply.as_ref().map(|reply| reply.line.clone()).unwrap_or_default(),
+            reply: self.reply.as_ref().map_or_default(|reply| reply.line.clone()),
         };
         let (ours, theirs) = Channel::pair()?;
         ours.send_with(&Message::Succeed(succession), &descriptors).map(|()| theirs)

@@ -1,8 +1,7 @@
 //! The side of a daemon that a supervisor has started.
 
 use super::channel::{
-    Channel, EXIT_EVICTED, Incident, METRICS, MIRROR, Message, ON_EVICT, PROTOCOL_VARIABLE, Rescue, STATE, TimeLimits,
-    has_current_supervisor,
+    Channel, EXIT_EVICTED, Incident, METRICS, MIRROR, Message, ON_EVICT, Rescue, STATE, TimeLimits, require_current_supervisor,
 };
 use super::predecessor::Process;
 use crate::on_evict;
@@ -93,8 +92,8 @@ impl Supervisor for Parent {
 }
 
 fn supervision(channel: &Channel, order: &Message, mode: ResumeMode, process: &Process) -> Result<Option<Supervision>> {
-    let may_create_mirror = mode != ResumeMode::Off && has_current_supervisor();
-    if process.mirror.is_none() && !may_create_mirror {
+    require_current_supervisor()?;
+    if process.mirror.is_none() && mode == ResumeMode::Off {
         return Ok(None);
     }
     let mut parent =
@@ -154,7 +153,6 @@ fn reclaim(
 
 /// Falls silent if this process neither has a lease nor waits for the LUN, so that the rollback comes before the eviction.
 fn report_progress(supervisor: &Channel, progress: &Progress, finished: &Receiver<()>) {
-    let may_ask_for_time = std::env::var_os(PROTOCOL_VARIABLE).is_some();
     let mut needed = TimeLimits::UPGRADE;
     let begun = Instant::now();
     let mut last_active = begun;
@@ -174,7 +172,7 @@ fn report_progress(supervisor: &Channel, progress: &Progress, finished: &Receive
             last_active = Instant::now();
         }
         if last_active.elapsed() < MAX_IDLE_TIME {
-            let _ = supervisor.send(&if may_ask_for_time { Message::Needs(needed) } else { Message::Alive });
+            let _ = supervisor.send(&Message::Needs(needed));
         }
         if finished.recv_timeout(ALIVE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             return;

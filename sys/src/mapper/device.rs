@@ -344,7 +344,7 @@ pub fn target_status(device: Number) -> String {
 
 fn table_status(device: Number, flags: u32) -> String {
     let result = DmIoctl::by_number(device).with_flags(flags, 0).call_with(DM_TABLE_STATUS, &[0; 1 << 14]);
-    result.map(|(_, data)| String::from_utf8_lossy(&data).into_owned()).unwrap_or_default()
+    result.map_or_default(|(_, data)| String::from_utf8_lossy_owned(data))
 }
 
 #[cfg(test)]

@@ -92,5 +92,5 @@ impl MapperError {
 }
 
 fn module_hint(module: Option<&str>) -> String {
-    module.map(|module| format!("; check that the kernel has the module {module}")).unwrap_or_default()
+    module.map_or_default(|module| format!("; check that the kernel has the module {module}"))
 }

@@ -1,7 +1,7 @@
 //! Finds and stops the devices that a killed daemon has left behind.
 //!
 //! A device's ID starts with `VOLUME-INODE-A-B-`. The last two numbers name its *owner*, the daemon: they are derived from its PID namespace, start
-//! time and PID. Earlier releases used 0 and the PID, or on a SAN the major and minor number of the LUN. A LUN cannot be the owner any more, because a
+//! time and PID. A LUN cannot be the owner, because a
 //! volume may leave it while its images are attached.
 //!
 //! Invariant: no function here waits without a timeout.
@@ -113,7 +113,7 @@ pub fn stop_all_on(lun: Number) -> Result<(), MapperError> {
 /// # Errors
 /// I/O is still in flight.
 pub fn stop_all_of_volume(volume: &str) -> Result<(), MapperError> {
-    // The owners of earlier releases do not name their namespace.
+    // A number that is no start time names no process, so nothing proves that its owner has exited.
     let is_stale = |owner @ (start_time, _): Number| start_time >= MIN_START_TIME && has_exited(owner);
     // These do not name their volume, but nothing can use them without their daemon.
     bare_loop::release_all(is_stale);
@@ -232,7 +232,7 @@ impl Stopping {
 
     fn wait(self, until: Instant) -> Result<(), MapperError> {
         let stopped = self.result.recv_timeout(until.saturating_duration_since(Instant::now()));
-        stopped.unwrap_or(Err(MapperError::DrainTimeout(DRAIN_TIMEOUT))).or_else(|e| if self.device.is_gone() { Ok(()) } else { Err(e) })
+        stopped.unwrap_or(Err(MapperError::DrainTimeout(DRAIN_TIMEOUT))).or_else(|e| self.device.is_gone().ok_or(e))
     }
 }
 

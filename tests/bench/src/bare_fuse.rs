@@ -35,7 +35,7 @@ const MAX_IO_BYTES: u32 = 1 << 20;
 const BACKGROUND: u16 = 256;
 /// Interval at which the guard thread checks for progress.
 const GUARD: Duration = Duration::from_millis(20);
-const TTL: Duration = Duration::from_secs(3600);
+const TTL: Duration = Duration::from_hours(1);
 const ROOT: u64 = 1;
 const DISK: u64 = 2;
 

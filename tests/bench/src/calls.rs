@@ -167,14 +167,14 @@ mod tests {
 
     #[test]
     fn every_call_gives_a_figure_and_leaves_nothing() {
-        let dir = std::env::temp_dir().join(format!("luna-bench-calls-{}", std::process::id()));
-        std::fs::create_dir(&dir).expect("fresh");
+        let temporary = tempfile::tempdir().expect("a directory");
+        let dir = temporary.path();
         let calls: [fn(&Path, Duration) -> anyhow::Result<f64>; 7] =
             [copy::<4096>, create_files, create_synced::<2, 1>, stat, open, write_fsync, |dir, time| stat_times(dir, time).map(|t| t.0)];
         for call in calls {
-            assert!(call(&dir, Duration::from_millis(5)).expect("a plain directory") > 0.0);
+            assert!(call(dir, Duration::from_millis(5)).expect("a plain directory") > 0.0);
         }
-        assert_eq!(std::fs::read_dir(&dir).expect("there").count(), 0);
-        std::fs::remove_dir(&dir).expect("empty");
+        assert_eq!(std::fs::read_dir(dir).expect("there").count(), 0);
+        std::fs::remove_dir(dir).expect("empty");
     }
 }

@@ -64,7 +64,7 @@ fn make(shape: &Shape, path: &Path) -> anyhow::Result<()> {
         queue: lun.queue,
         journal,
         locks: LockCache::local(),
-        cluster: Arc::new(NoCluster::ALL_FEATURES),
+        cluster: Arc::new(NoCluster),
         discard: false,
     });
     let cred = Cred::default();

@@ -143,7 +143,7 @@ impl Load {
     pub fn start(job: Job, path: &Path, scratch: &Path) -> anyhow::Result<Self> {
         let started = scratch.join("load-started");
         let _ = std::fs::remove_file(&started);
-        let mut command = command(Duration::from_secs(60));
+        let mut command = command(Duration::from_mins(1));
         command.args(Task::new(job, Target::Path(path.into())).arguments(0)).arg(format!("--exec_prerun=touch {}", started.display()));
         let child = command.current_dir(scratch).stdin(Stdio::null()).stdout(Stdio::null()).spawn();
         let mut load = Self(child.context("cannot start fio; install it")?);

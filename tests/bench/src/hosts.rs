@@ -73,12 +73,12 @@ mod tests {
 
     #[test]
     fn two_names_of_one_directory_work_like_two_hosts() {
-        let dir = std::env::temp_dir().join(format!("luna-bench-hosts-{}", std::process::id()));
-        std::fs::create_dir(&dir).expect("fresh");
+        let temporary = tempfile::tempdir().expect("a directory");
+        let dir = temporary.path();
         let time = Duration::from_millis(5);
-        assert!(in_turn([&dir, &dir], time).expect("a plain directory") > 0.0);
-        assert!(create_together([&dir, &dir], time).expect("a plain directory").1 > 0.0);
+        assert!(in_turn([dir, dir], time).expect("a plain directory") > 0.0);
+        assert!(create_together([dir, dir], time).expect("a plain directory").1 > 0.0);
         assert!(tcp_round_trip(time).expect("loopback") > 0.0);
-        std::fs::remove_dir(&dir).expect("empty");
+        std::fs::remove_dir(dir).expect("empty");
     }
 }

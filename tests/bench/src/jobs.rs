@@ -89,6 +89,7 @@ fn restore(volume: &LargeVolume) -> Result<f64> {
     let disk = directory.join("disk.raw");
     let repository = volume.cluster.dir.join("repository");
     [&directory, &repository].into_iter().try_for_each(fs::create_dir)?;
+    luna(&["backup", "init"], &[&repository])?;
     write_disk(&disk)?;
     for day in 0..=INCREMENTAL_BACKUPS {
         write_ranges(&direct(&disk)?, PAGE_BYTES, DISK_MIB * MIB / PAGE_BYTES / 50, day)?;

@@ -118,7 +118,7 @@ fn row(volume: &LargeVolume, title: &str, count: u64, work: impl FnOnce() -> Res
     let totals = [traffic.round_trips as f64, traffic.requests as f64, (cpu_seconds() - cpu_before) * 1000.0];
     let decimals = if count == 1 { 0 } else { 3 };
     let figures = totals.map(|total| format!("{:.decimals$}", total / count as f64)).join(" | ");
-    println!("| {title} | {figures} | {} |", daemon().and_then(peak_mib).map_or_else(String::new, |mib| mib.to_string()));
+    println!("| {title} | {figures} | {} |", daemon().and_then(peak_mib).map_or_default(|mib| mib.to_string()));
     Ok(())
 }
 

@@ -108,7 +108,7 @@ impl<'a> Site<'a> {
         }
         let dir = world.folder("mount")?;
         let stripe: &[&str] = if used > 1 { &["--stripe"] } else { &[] };
-        world::run(Command::new(luna).args(["mkfs", "--yes"]).args(stripe).args(&luns[..used]))?;
+        world::run(Command::new(luna).args(["mkfs", "--yes", "--force"]).args(stripe).args(&luns[..used]))?;
         world::run(Command::new(luna).arg("mount").arg(&luns[0]).arg(&dir))?;
         world.mounted(&dir);
         let (file, data) = (File::create_new(dir.join("disk"))?, vec![7; 1 << 20]);
@@ -152,7 +152,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
                 let start = Instant::now();
                 let during = guest.rate(|| {
                     let mut replace = Command::new(&luna);
-                    world::run(replace.args(["volume", "replace"]).arg(&site.dir).args(&site.luns)).map(drop)
+                    world::run(replace.args(["volume", "replace", "--force"]).arg(&site.dir).args(&site.luns)).map(drop)
                 })?;
                 let (time, most) = (start.elapsed().as_secs_f64(), guest.longest_us.load(Ordering::Relaxed) as f64 / 1e3);
                 let after = wait(guest, plan.time)?;

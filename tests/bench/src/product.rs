@@ -66,7 +66,7 @@ pub fn default_binary() -> Option<PathBuf> {
 /// Creates a volume on `lun`. Returns the seconds.
 pub fn mkfs(binary: &Path, lun: &str) -> anyhow::Result<f64> {
     let begin = Instant::now();
-    world::run(Command::new(binary).args(["mkfs", lun, "--yes"]))?;
+    world::run(Command::new(binary).args(["mkfs", lun, "--yes", "--force"]))?;
     Ok(begin.elapsed().as_secs_f64())
 }
 

@@ -164,7 +164,7 @@ impl Table {
         };
         let _ = write!(out, " {} |", number(reference));
         for (cell, value) in cells.iter().zip(&values) {
-            let tail = median(&cell.tails).map_or(String::new(), |tail| format!(" (99 %: {})", number(Some(tail))));
+            let tail = median(&cell.tails).map_or_default(|tail| format!(" (99 %: {})", number(Some(tail))));
             let text = number(*value) + &tail;
             let _ = write!(out, " {} |", if row.reference().is_some() { text } else { bold(text, *value) });
         }

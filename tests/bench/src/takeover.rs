@@ -101,7 +101,7 @@ fn summary(mut v: Vec<f64>) -> String {
 
 fn measure(method: FencingMethod, runs: usize) -> anyhow::Result<Vec<Times>> {
     let net = (method == FencingMethod::Power).then(|| Net::new(3)).transpose()?;
-    let mut setup = Setup { kind: method.server(), time_limit: Duration::from_secs(3600), ..Setup::default() };
+    let mut setup = Setup { kind: method.server(), time_limit: Duration::from_hours(1), ..Setup::default() };
     if let Some(net) = &net {
         (setup.namespaces, setup.listen) = (net.namespaces.clone(), "10.77.0.{}:7700");
         setup.options = "quick_evict";

@@ -99,12 +99,12 @@ fn list(site: &Site) -> Result<()> {
 
 fn list_during_write_back(site: &Site) -> Result<()> {
     let before = site.dirty_blocks()?;
-    luna_tests::wait_until("the routine write-back", Duration::from_secs(60), || site.dirty_blocks().is_ok_and(|now| now < before))?;
+    luna_tests::wait_until("the routine write-back", Duration::from_mins(1), || site.dirty_blocks().is_ok_and(|now| now < before))?;
     list(site)
 }
 
 fn delete_snapshot(site: &Site) -> Result<()> {
-    let name = |path: &Path| path.file_name().map(ToOwned::to_owned).unwrap_or_default();
+    let name = |path: &Path| path.file_name().map_or_default(ToOwned::to_owned);
     fs::remove_file(site.root.join(name(&site.volume.snapshot(0))))?;
     wait_for_rest(&site.root)
 }

@@ -181,5 +181,5 @@ pub fn run(command: &mut Command) -> anyhow::Result<String> {
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         bail!("{name}: {}: {}", output.status, said.lines().last().unwrap_or("no output"));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }

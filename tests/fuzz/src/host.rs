@@ -84,7 +84,7 @@ impl Host {
             queue,
             journal,
             locks: Arc::clone(&locks),
-            cluster: Arc::new(NoCluster::ALL_FEATURES),
+            cluster: Arc::new(NoCluster),
             discard: true,
         };
         let volume = Volume::with_runtime(parts, Arc::clone(&runtime) as _);

@@ -20,11 +20,11 @@ bash -c "$(findings /dev/san/h1 | sed 's/.*Action: //; s/, and connect.*//')" >/
 is "  and its advice helps" "^ \[1\]" findings /dev/san/h1
 
 head -c 1M /dev/zero >/mnt/h1/vm; set_paths h1 fast_io_fail_tmo 5
-is "with fast_io_fail_tmo, no disk is promised to be direct" "fast_io_fail_tmo.*\[1\]" luna attach --direct /mnt/h1/vm
-is "  but it is attached" "\[0\]" luna attach /mnt/h1/vm
+is "with fast_io_fail_tmo, no disk is promised to be direct" "fast_io_fail_tmo.*\[1\]" luna attach --lock none --direct /mnt/h1/vm
+is "  but it is attached" "\[0\]" luna attach --lock none /mnt/h1/vm
 is "  and doctor warns" "warn +attached-disks: .*fast_io_fail_tmo" findings /mnt/h1
 luna detach /mnt/h1/vm; set_paths h1 fast_io_fail_tmo -1
-is "without it, the disk is direct" "\[0\]" luna attach --direct /mnt/h1/vm
+is "without it, the disk is direct" "\[0\]" luna attach --lock none --direct /mnt/h1/vm
 luna detach /mnt/h1/vm
 
 san resize 2G

@@ -10,7 +10,7 @@ lunas
 at=$(($(blockdev --getsize64 /dev/san/h1) - (200 << 20)))
 dd if=/dev/zero of=/dev/san/h1 bs=1M seek=$((at >> 20)) count=32 oflag=direct status=none
 dd if=/dev/zero of=/mnt/h1/disk bs=1M count=32 oflag=direct conv=fsync status=none
-D=$(luna attach --bypass-writes /mnt/h1/disk); is "FUSE bypass" "\[0\]" direct "$D"
+D=$(luna attach --lock none --bypass-writes /mnt/h1/disk); is "FUSE bypass" "\[0\]" direct "$D"
 for engine in native io_uring; do for what in read write; do for depth in 1 32; do
     printf '%-9s' $engine; SAN_engine=$engine compare /dev/san/h1 $at "$D" 0 $what $depth "${SAN_windows:-60}" || failed=1
 done; done; done

@@ -55,7 +55,7 @@ lunas
 hits=0
 for ((round = 0; round < ${SAN_rounds:-4} && !failed; round++)); do
     rm -rf /run/s /run/state /run/stop; mkdir /run/s
-    truncate -s 9M $F; D=$(luna attach --bypass-writes $F)
+    truncate -s 9M $F; D=$(luna attach --lock none --bypass-writes $F)
     uuid=$(dmsetup info -c --noheadings -o uuid "$D")
     hammer run "$D" /run/state $BLOCKS 8 1 >/dev/null && direct "$D" || failed=1
     cp /run/state /run/s/0.before; cp /run/state /run/s/0.after; touch /run/s/0.made; luna snapshot $F --name 0 >/dev/null
@@ -80,7 +80,7 @@ for ((round = 0; round < ${SAN_rounds:-4} && !failed; round++)); do
     wait $old $guest 2>/dev/null
     is "  and nothing of it arrives" "\[0\]" has_new $G
     is "  snapshots are whole: $(compgen -G "$G@*" | wc -l)" "\[0\]" are_whole
-    is "  the disk is attached again" "$D.*\[0\]" soon luna attach --bypass-writes $F
+    is "  the disk is attached again" "$D.*\[0\]" soon luna attach --lock none --bypass-writes $F
     is "  becomes direct" "\[0\]" direct "$D"
     is "  and has the new data" "\[0\]" has_new "$D"
     is "  detach" "\[0\]" luna detach $F

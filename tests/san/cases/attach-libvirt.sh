@@ -35,7 +35,7 @@ must mkfs.ext4 -q -L guestfs /run/ext4 8M; cp /run/ext4 /srv/vms/ext4.raw
 L=$(losetup -f --show /run/ext4)
 is "udev finds a file system on an ordinary device" "\[0\]" soon test -e /dev/disk/by-label/guestfs
 losetup -d "$L"; must soon test ! -L /dev/disk/by-label/guestfs
-D=$(luna attach /srv/vms/ext4.raw)
+D=$(luna attach --lock none /srv/vms/ext4.raw)
 is "an attached disk becomes direct" "\[0\]" direct "$D"
 udevadm settle
 is "  udev knows it" "S: mapper/${D##*/}" udevadm info "$D"
@@ -45,14 +45,14 @@ is "  removes all nodes" "\[0\]" soon no_device
 
 IN_USE='the image is in use.*\[1\]'
 E=/srv/vms/ext4.raw
-D=$(luna attach $E)
+D=$(luna attach --lock none $E)
 exec {open}<"$D"
 is "an open device without a lock gets no exclusive one" "is in use; stop.*\[1\]" luna attach --lock exclusive $E
 exec {open}<&-
 is "  which leaves the image unlocked" "\[0\]" soon locks_file /mnt/h2/ext4.raw
 is "a closed one does" "\[0\]" luna attach --lock exclusive $E
 is "  but only once" "$IN_USE" luna attach --lock exclusive $E
-is "  the device keeps its mode" "already attached without --bypass-writes.*\[0\]" luna attach --bypass-writes $E
+is "  the device keeps its mode" "already attached without --bypass-writes.*\[0\]" luna attach --lock none --bypass-writes $E
 truncate -s 16M $E
 is "  it grows" "\[0\]" luna attach $E
 is "  and stays locked" "$IN_USE" luna attach --lock exclusive /mnt/h2/ext4.raw

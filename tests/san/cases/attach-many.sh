@@ -5,7 +5,7 @@
 . check
 . disks
 lunas
-truncate -s 400M /mnt/h1/big; D=$(luna attach --bypass-writes /mnt/h1/big)
+truncate -s 400M /mnt/h1/big; D=$(luna attach --lock none --bypass-writes /mnt/h1/big)
 mkdir /mnt/guest; is "ext4 on a thin disk" "\[0\]" bash -c "mkfs.ext4 -q -E nodiscard $D && mount $D /mnt/guest"
 # of these 300 MiB, the array takes 220 for the data
 mount -t tmpfs -o size=100% full /media; free=$(awk '/MemAvailable/ { print int($2 / 1024) }' /proc/meminfo); fallocate -l $((free - 300))M /media/full
@@ -15,7 +15,7 @@ umount /media /mnt/guest; is "  and is whole" "\[0\]" e2fsck -fn "$D"
 is "  no allocation has failed" "^0 " bash -c "dmesg | grep -ci 'out of memory\|allocation failure'"
 for ((n = 0; n < ${SAN_disks:-200}; n++)); do
     put /mnt/h1/d$n "disk $n"; truncate -s 1M /mnt/h1/d$n
-    D=$(luna attach --bypass-writes /mnt/h1/d$n) || failed=1
+    D=$(luna attach --lock none --bypass-writes /mnt/h1/d$n) || failed=1
     ((n % 10)) || direct "$D" || failed=1
 done
 is "all are attached" "^$((n + 1)) " bash -c "luna status /mnt/h1 | grep -c 'as /dev/mapper.*active'"

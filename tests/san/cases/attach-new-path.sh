@@ -8,8 +8,8 @@ path=$(stat -L -c %Hr:%Lr /dev/san/h1b)
 san cut h1 b; dmsetup message h1 0 "fail_path $path"; sleep 10
 lunas
 for name in reads writes; do head -c 1M /dev/zero >/mnt/h1/$name; done
-is "--direct --bypass-writes is refused" "does not have this host's reservation key.*\[1\]" luna attach --direct --bypass-writes /mnt/h1/writes
-reads=$(luna attach /mnt/h1/reads) writes=$(luna attach --bypass-writes /mnt/h1/writes 2>/dev/null)
+is "--direct --bypass-writes is refused" "does not have this host's reservation key.*\[1\]" luna attach --lock none --direct --bypass-writes /mnt/h1/writes
+reads=$(luna attach --lock none /mnt/h1/reads) writes=$(luna attach --lock none --bypass-writes /mnt/h1/writes 2>/dev/null)
 is "reads bypass the daemon" "\[0\]" direct "$reads"
 hammer run "$writes" /run/state-writes 256 2 3 10 >/dev/null
 is "  but writes do not, and the status says why" "writes as .*loop path: the path /dev/.* does not have" luna status /mnt/h1

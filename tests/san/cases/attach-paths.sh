@@ -8,7 +8,7 @@
 F=/mnt/h1/thin.raw BLOCKS=4096
 lunas
 is "paths of this SAN fail over in 30 s" "\[0\]" luna tune /mnt/h1 failover=30s
-truncate -s 16M $F; D=$(luna attach --bypass-writes $F)
+truncate -s 16M $F; D=$(luna attach --lock none --bypass-writes $F)
 for ((round = 0; round < ${SAN_rounds:-4}; round++)); do
     hammer run "$D" /run/state $BLOCKS 8 4 2 >/run/guest & guest=$!
     (sleep 1; luna snapshot --wait $F --name "s$round" >/run/snapshot 2>&1) & snapshot=$!

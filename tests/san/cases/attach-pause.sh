@@ -11,7 +11,7 @@ san second 16M
 lunas -o noautodefrag
 for f in disk other file; do dd if=/dev/zero of=/mnt/h1/$f bs=1M count=48 oflag=direct status=none; done
 if [ -n "${SAN_pieces:-}" ]; then luna snapshot /mnt/h1/disk --name old >/dev/null && hammer scatter /mnt/h1/disk 0 "$SAN_pieces" 2 || failed=1; fi
-D=$(luna attach --bypass-writes /mnt/h1/disk)
+D=$(luna attach --lock none --bypass-writes /mnt/h1/disk)
 # The unit: the same requests to a LUN without Luna.
 read -r unit _ < <(hammer waits /dev/san/h1n /etc 2 cat /etc/hosts)
 is "direct" "\[0\]" direct "$D"

@@ -44,7 +44,7 @@ through_qemu() {
     [ "$2" = writes ] || mode=--direct options=detect-zeroes=unmap,discard=unmap discard=1
     echo "        aio=$1, $options, luna attach $mode"
     tr '\0' '\1' </dev/zero | head -c 16M >"$file"
-    device=$(luna attach $mode "$file") before=$(abilities "$device")
+    device=$(luna attach --lock none $mode "$file") before=$(abilities "$device")
     is "the new device" "^discard $discard, write-zeroes 0, write back" echo "$before"
     start_qemu "$device" "file.aio=$1,$options,file.${options/,/,file.}"
     is "  is read and written" "$NO_ERROR" ask 'read -P 1 0 4k' 'write -P 2 0 4k'
@@ -54,7 +54,7 @@ through_qemu() {
     is "  a burst of discards" "$NO_ERROR" ask 'discard 4M 8M'
     is "  frees the space of the volume, or is ignored" "^$((16 - 8 * discard)) " mib "$file"
     ((discard)) || is "  and then changes nothing" "$NO_ERROR" ask 'read -P 1 4M 8M'
-    truncate -s 64M "$file"; luna attach "$file" >/dev/null; luna snapshot "$file" --name s >/dev/null
+    truncate -s 64M "$file"; luna attach --lock none "$file" >/dev/null; luna snapshot "$file" --name s >/dev/null
     is "after growth and a snapshot" "^$before " abilities "$device"
     is "  and with FUSE bypass again" "\[0\]" direct "$device"
     is "  the abilities are the same" "^$before " abilities "$device"
@@ -73,7 +73,7 @@ for engine in "${engines[@]}"; do through_qemu "$engine" writes; through_qemu "$
 
 # QEMU pauses a guest only for ENOSPC.
 mkdir /mnt/h1/small; luna quota /mnt/h1/small --size 4M >/dev/null
-truncate -s 64M /mnt/h1/small/disk; device=$(luna attach --bypass-writes /mnt/h1/small/disk)
+truncate -s 64M /mnt/h1/small/disk; device=$(luna attach --lock none --bypass-writes /mnt/h1/small/disk)
 start_qemu "$device" "file.aio=${engines[0]},detect-zeroes=on,file.detect-zeroes=on"
 is "a full directory is ENOSPC" "No space left" ask 'write -P 1 0 8M'
 is "  and zeros need no space" "$NO_ERROR" ask 'write -P 0 32M 1M'

@@ -11,13 +11,13 @@ is "mkfs on the second site" "\[0\]" luna mkfs -y -f /dev/san/h1n
 is "  mount" "\[0\]" luna mount /dev/san/h1n /mnt/remote --name remote
 put_random /mnt/h1/db/log.raw 4M
 put_random /mnt/h1/db/data.raw 4M
-log=$(luna attach --bypass-writes /mnt/h1/db/log.raw)
-data=$(luna attach --bypass-writes /mnt/h1/db/data.raw)
+log=$(luna attach --lock none --bypass-writes /mnt/h1/db/log.raw)
+data=$(luna attach --lock none --bypass-writes /mnt/h1/db/data.raw)
 put "$log" 0
 put "$data" 0
 send() { luna send /mnt/h1/db --dir /mnt/h1/replica --to /mnt/remote/replica --via 'luna receive'; }
 # test_copies: replaces /mnt/remote/test by the newest recovery point
-test_copies() { rm -rf /mnt/remote/test; luna restore /mnt/remote/replica --into /mnt/remote/test; }
+test_copies() { rm -rf /mnt/remote/test; luna replica test /mnt/remote/replica --into /mnt/remote/test; }
 # is_consistent MINIMUM: the log is at most one write ahead of the data, which has all writes that had completed before the round
 is_consistent() {
     local in_log in_data
@@ -41,13 +41,13 @@ for round in 1 2 3 4 5; do
     is "  the guest writes" "\[0\]" soon has_passed "$completed"
     completed=$(get "$data")
     is "  luna send" "2 images.*\[0\]" send
-    is "  luna restore --into" "\[0\]" test_copies
+    is "  luna replica test" "\[0\]" test_copies
     is "  the images are consistent" "\[0\]" is_consistent "$completed"
 done
 is "the guest has had no error" "\[0\]" kill "$guest"
 wait "$guest" 2>/dev/null
 is "a last round" "\[0\]" send
-is "  luna restore --into" "\[0\]" test_copies
+is "  luna replica test" "\[0\]" test_copies
 for image in log data; do is "  the replica equals $image.raw" "\[0\]" cmp "/mnt/h1/db/$image.raw" "/mnt/remote/test/$image.raw"; done
 is "umount the second site" "\[0\]" luna umount /mnt/remote
 is "fsck of the second site" "clean.*\[0\]" luna fsck -n /dev/san/h1n

@@ -7,7 +7,7 @@
 F=/mnt/h1/disk G=/mnt/h2/disk
 lunas
 daemon=$(pgrep -f 'mount --daemon /dev/san/h1 ')
-head -c 2M /dev/urandom >$F; touch -d 2020-01-01 $F; D=$(luna attach --bypass-writes $F); loop=$(loop_of $F)
+head -c 2M /dev/urandom >$F; touch -d 2020-01-01 $F; D=$(luna attach --lock none --bypass-writes $F); loop=$(loop_of $F)
 is "an image without holes has FUSE bypass" "\[0\]" direct "$D"
 is "  and a new modification time before its first write" "^20(2[1-9]|[3-9])" stat -c %y $G
 is "  its loop device stays claimed" "busy" perl -MFcntl -e 'sysopen F, shift, O_RDONLY | O_EXCL or die $!' "/dev/${loop##*/}"
@@ -32,7 +32,7 @@ is "a snapshot under load, even though that table was activated by hand" "\[0\]"
 touch /run/stop; wait $reader; rm $F@s
 
 # Changing a limit of the loop device waits for its I/O, and holds a lock that loading a table over it needs (Linux 6.12.35 and later).
-truncate -s 64M $F; luna attach $F >/dev/null; loop=$(loop_of $F)
+truncate -s 64M $F; luna attach --lock none $F >/dev/null; loop=$(loop_of $F)
 for n in 1 2; do
     direct "$D" || failed=1
     while echo 256 >"$loop/queue/max_sectors_kb"; do :; done & tuner=$!

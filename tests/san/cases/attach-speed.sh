@@ -18,7 +18,7 @@ for f in ext4/file h1/file h1/plain h1/thin; do dd if=/dev/zero of=/mnt/$f bs=1M
 for ((n = 0; n < SNAPSHOTS; n++)); do
     hammer scatter /mnt/h1/thin $n $BLOCKS "$SNAPSHOTS" && luna snapshot /mnt/h1/thin --name s$n >/dev/null || failed=1
 done
-plain=$(luna attach --bypass-writes /mnt/h1/plain) thin=$(luna attach --bypass-writes /mnt/h1/thin)
+plain=$(luna attach --lock none --bypass-writes /mnt/h1/plain) thin=$(luna attach --lock none --bypass-writes /mnt/h1/thin)
 measure() { # WHAT DEPTH...
     local depth
     for depth in "${@:2}"; do
@@ -32,13 +32,13 @@ is "direct" "\[0\]" direct "$plain"; is "direct" "\[0\]" direct "$thin"
 has_pieces reads; measure read "${depths[@]}"
 is "detach" "\[0\]" luna detach /mnt/h1/thin
 for ((n = 0; n < 4; n++)); do hammer scatter /mnt/h1/thin $((n * 3 % 4)) $BLOCKS 4 || failed=1; done
-thin=$(luna attach --bypass-writes /mnt/h1/thin); is "direct" "\[0\]" direct "$thin"
+thin=$(luna attach --lock none --bypass-writes /mnt/h1/thin); is "direct" "\[0\]" direct "$thin"
 has_pieces overwrites; measure write "${depths[@]}"; measure flush 1
 umount /mnt/ext4
 # From here on, in turns with the file.
 for depth in 1 32; do for way in slow direct; do
     f=/mnt/h1/$way$depth; truncate -s 33M "$f" "$f.file"; dd if=/dev/zero of="$f" bs=1M seek=32 count=1 conv=notrunc status=none
-    disk=$(luna attach --bypass-writes "$f"); [ $way = slow ] || direct "$disk" || failed=1
+    disk=$(luna attach --lock none --bypass-writes "$f"); [ $way = slow ] || direct "$disk" || failed=1
     printf 'first, %s: ' $way; compare "$f.file" 0 "$disk" 0 write $depth 20 || failed=1
 done; done
 for f in file plain; do luna limit /mnt/h1/$f --iops 1000000 >/dev/null; done; sleep 1

@@ -10,7 +10,7 @@ F=/mnt/h1/thin.raw G=/mnt/h2/thin.raw BLOCKS=4096
 lunas
 put_random /mnt/h1/old 20M; sync /mnt/h1/old; rm /mnt/h1/old
 truncate -s 16M $F
-is "a sparse file is attached" "^/dev/mapper/luna-[^ ]+ \[0\]" luna attach --direct --bypass-writes $F
+is "a sparse file is attached" "^/dev/mapper/luna-[^ ]+ \[0\]" luna attach --lock none --direct --bypass-writes $F
 D=$(luna attach --show $F)
 is "it has zeroes, and takes no space" "^0 .0.$" bash -c "cmp -n 16M $D /dev/zero && stat -c %b $F"
 guest() { hammer run "$D" /run/state $BLOCKS "${SAN_depth:-8}" "$1" "$((${SAN_pause:-0} / 25))"; }
@@ -33,7 +33,7 @@ for ((round = 0; round < ${SAN_rounds:-3}; round++)); do
 done
 is "another host finds all in the file" "\[0\]" hammer check $G /run/state $BLOCKS
 is "other files are unharmed" "\[0\]" bash -c 'for f in /run/other*; do cmp "$f" "/mnt/h1/${f##*/}" || exit; done'
-is "a rollback is refused while the device is open" "in use.*\[1\]" luna rollback $F "$F@s$((round - 1))" 7<"$D"
+is "a rollback is refused while the device is open" "in use.*\[1\]" luna rollback --discard $F "$F@s$((round - 1))" 7<"$D"
 rm "$F"@*
 
 truncate -s 32M $F; is "the disk grows" "\[0\]" luna attach $F
@@ -46,19 +46,19 @@ is "  are in the file" "\[0\]" bash -c "cmp <(dd if=$D bs=1M skip=19 count=1 ifl
 luna limit $F --iops 50 >/dev/null
 is "a limit ends the shortcut" "\[0\]" soon has_no_shortcut "$D"
 get "$D" >/dev/null 2>&1; is "  and the status says so" "loop path: the image has a limit" luna status /mnt/h1
-is "  and a hypervisor gets the file" "has a limit.*\[1\]" luna attach --direct $F
+is "  and a hypervisor gets the file" "has a limit.*\[1\]" luna attach --lock none --direct $F
 luna limit $F --iops none >/dev/null
 dd if=/dev/zero of="$D" bs=1M count=32 oflag=direct status=none
 is "without it, the kernel takes over again" "\[0\]" direct "$D"
 
-head -c 1M /dev/urandom >/run/full; cp /run/full /mnt/h1/full; E=$(luna attach /mnt/h1/full)
+head -c 1M /dev/urandom >/run/full; cp /run/full /mnt/h1/full; E=$(luna attach --lock none /mnt/h1/full)
 is "a disk without holes" "\[0\]" direct "$E"
-head -c 1M /dev/zero >/mnt/h1/huge; truncate -s 1T /mnt/h1/huge; H=$(luna attach /mnt/h1/huge)
+head -c 1M /dev/zero >/mnt/h1/huge; truncate -s 1T /mnt/h1/huge; H=$(luna attach --lock none /mnt/h1/huge)
 luna snapshot /mnt/h1/full --name s >/dev/null
 is "  keeps its file when another one is attached" "\[0\]" bash -c "dd if=$E bs=1M iflag=direct status=none | cmp - /run/full"
 is "a disk that is larger than the LUN" "\[0\]" direct "$H"
 
-mkdir /mnt/h1/small; luna quota /mnt/h1/small --size 8M >/dev/null; truncate -s 64M /mnt/h1/small/d; E=$(luna attach /mnt/h1/small/d)
+mkdir /mnt/h1/small; luna quota /mnt/h1/small --size 8M >/dev/null; truncate -s 64M /mnt/h1/small/d; E=$(luna attach --lock none /mnt/h1/small/d)
 is "no space is the error of a full disk" "No space left" dd if=/dev/urandom of="$E" bs=1M count=32 oflag=direct
 is "  and what is there can be overwritten" "\[0\]" put "$E" again
 rm /mnt/h1/small/d; is "the device of a removed file is detached" "\[0\]" soon test ! -e "$E"

@@ -9,7 +9,7 @@
 BLOCKS=8192
 lunas
 truncate -s 32M /mnt/h1/thin.raw
-devices=("$(luna attach --bypass-writes /mnt/h1/thin.raw)" "$(luna attach --bypass-writes /mnt/h2/thin.raw)")
+devices=("$(luna attach --lock none --bypass-writes /mnt/h1/thin.raw)" "$(luna attach --lock none --bypass-writes /mnt/h2/thin.raw)")
 shortcuts=0 reads=0
 for ((move = 0; move < ${SAN_moves:-50} && !failed; move++)); do
     ((move % 100 || !move)) || echo "        $move moves, direct after $shortcuts, $reads blocks read"

@@ -68,7 +68,8 @@ found registration unsafe "cannot be reserved"
 found fence skipped "needs reservations"
 says "lose data: registration\..*exit 3"
 are ok same-lun visibility torn-blocks neighbours zeroes
-is "  mkfs warns, also of earlier failures that were not tested again" "found /dev/san/h1 unsafe: registration, .*restart-data.*mount with -o fence_cmd.*\[0\]" luna mkfs -y /dev/san/h1
+is "  mkfs refuses it" "unsafe: registration.*use --force.*\[1\]" luna mkfs -y /dev/san/h1
+is "  with --force it warns, also of earlier failures that were not tested again" "found /dev/san/h1 unsafe: registration, .*restart-data.*mount with -o fence_cmd.*\[0\]" luna mkfs -y -f /dev/san/h1
 
 echo "        a thin disk that tells what has space"
 modprobe scsi_debug dev_size_mb=64 lbpu=1 lbpws=1 delay=0 write_same_length=65535

@@ -12,7 +12,7 @@ writers=()
 disk() {
     [ -n "${SAN_attached:-}" ] || { echo "/mnt/$1/disk-$1"; return; }
     [ -e "/mnt/$1/disk-$1" ] || head -c 8M /dev/zero >"/mnt/$1/disk-$1"
-    luna attach --bypass-writes "/mnt/$1/disk-$1"
+    luna attach --lock none --bypass-writes "/mnt/$1/disk-$1"
 }
 writer() {
     local path; path=$(disk "$1")

@@ -7,9 +7,9 @@
 BLOCKS=2048
 lunas
 for image in writes reads idle; do dd if=/dev/zero of=/mnt/h1/$image bs=1M count=8 oflag=direct status=none; done
-WRITES=$(luna attach --bypass-writes /mnt/h2/writes)
-READS=$(luna attach /mnt/h1/reads)
-IDLE=$(luna attach --bypass-writes /mnt/h2/idle)
+WRITES=$(luna attach --lock none --bypass-writes /mnt/h2/writes)
+READS=$(luna attach --lock none /mnt/h1/reads)
+IDLE=$(luna attach --lock none --bypass-writes /mnt/h2/idle)
 for device in "$WRITES" "$READS" "$IDLE"; do is "$device has FUSE bypass" "\[0\]" direct "$device"; done
 
 # Bytes 160 to 167 of the superblock are the first block after the cluster area. /dev/shm/lun is the storage behind the target.

@@ -10,7 +10,7 @@ lunas
 is "paths of this SAN fail over in 13 s" "failover=13s" luna tune /mnt/h1 failover=13s
 head -c 1M /dev/zero >/mnt/h1/vm; sync /mnt/h1/vm; put /mnt/h1/vm first
 is "both hosts read it" "first" get /mnt/h2/vm
-vm=/mnt/h1/vm; [ -z "${SAN_attached:-}" ] || { vm=$(luna attach --bypass-writes $vm); is "the kernel serves it" "\[0\]" direct "$vm"; }
+vm=/mnt/h1/vm; [ -z "${SAN_attached:-}" ] || { vm=$(luna attach --lock none --bypass-writes $vm); is "the kernel serves it" "\[0\]" direct "$vm"; }
 put "$vm" second
 san cut h1 a; san cut h1 b; put "$vm" OLD 2>/dev/null &
 sleep 1; t=$(now)

@@ -43,14 +43,14 @@ within test -e "$lun"
 is "  the kernel's table does not show the limit" "queue_if_no_path" dmsetup table "$lun"
 
 is "certify warns" "multipath +warn.*overrides" luna certify "$lun" --hosts 1 --time 1s --yes
-is "mkfs" "\[0\]" luna mkfs -y --label vms "$lun"
+is "mkfs" "\[0\]" luna mkfs -y -f --label vms "$lun"
 udevadm settle -t 60
 is "  no partition appears on the map" "^ \[0\]$" echo -n "$(ls "/sys/block/$(basename "$(readlink -f "$lun")")/holders")"
 mkdir -p /mnt/h1
 is "mount" "\[0\]" luna mount "$lun" /mnt/h1 --name h1
 truncate -s 64M /mnt/h1/vm.raw
-is "attach --direct is refused" "no_path_retry queue.*overrides.*\[1\]" luna attach --direct /mnt/h1/vm.raw
-is "attach" "\[0\]" luna attach /mnt/h1/vm.raw
+is "attach --direct is refused" "no_path_retry queue.*overrides.*\[1\]" luna attach --lock none --direct /mnt/h1/vm.raw
+is "attach" "\[0\]" luna attach --lock none /mnt/h1/vm.raw
 is "doctor warns" "attached-disks.*overrides" luna doctor /mnt/h1
 
 echo "        with the multipath.conf of the manual"
@@ -58,7 +58,7 @@ sed -n '/^\(defaults\|overrides\) {/,/^}/p' "${SAN_lab:?}/../../docs/san.md" >/e
 multipathd reconfigure >/dev/null
 is "all arrays queue indefinitely" "\[0\]" within all_maps_are on
 is "  and fail over after 5 s" "^5 \[0\]" bash -c 'sort -u /sys/class/iscsi_session/*/recovery_tmo'
-is "attach --direct" "\[0\]" luna attach --direct /mnt/h1/vm.raw
+is "attach --direct" "\[0\]" luna attach --lock none --direct /mnt/h1/vm.raw
 is "doctor no longer warns" "^0 \[" bash -c "luna doctor /mnt/h1 2>&1 | grep -cE 'attached-disks|not a Luna mount'"
 is "detach" "\[0\]" luna detach /mnt/h1/vm.raw
 

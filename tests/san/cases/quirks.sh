@@ -66,7 +66,7 @@ mv /var/target/away /var/target/pr
 
 echo "        no APTPL"
 is "another method stays in use" "\[0\]" lying no-aptpl mount_on h1 -o fence_cmd=/bin/true
-is "  and leaves the LUN to hosts of earlier releases" "NO reservation" san reservation h2
+is "  and leaves the LUN unreserved" "NO reservation" san reservation h2
 luna umount /mnt/h1
 for h in h1 h2; do is "without one, $h registers" "\[0\]" lying no-aptpl mount_on $h; done
 is "  without APTPL" "PTPL_A\): 0" sg_persist -n -c /dev/san/h1a

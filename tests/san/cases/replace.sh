@@ -9,10 +9,10 @@ is "mkfs" "\[0\]" luna mkfs -y -f --slots 2 /dev/san/h1
 # both hosts are one machine here, which sees the new LUN several times, so each must be told which device is its own
 for h in h1 h2; do mkdir -p /mnt/$h; is "mount $h" "\[0\]" luna mount /dev/san/$h /mnt/$h --name $h -o lun=/dev/san/${h}n; done
 put_random /mnt/h1/f "${SAN_file_size:-100M}"
-head -c 4M /dev/zero >/mnt/h2/disk; D=$(luna attach --bypass-writes /mnt/h2/disk); is "the kernel of the other host serves a disk" "\[0\]" direct "$D"
+head -c 4M /dev/zero >/mnt/h2/disk; D=$(luna attach --lock none --bypass-writes /mnt/h2/disk); is "the kernel of the other host serves a disk" "\[0\]" direct "$D"
 (while [ ! -e /tmp/stop ]; do hammer run "$D" /run/state 1024 2 1 "${SAN_pause:-0}" >/dev/null || echo disk >>/tmp/errors; done) &
 for h in h1 h2; do (n=0; while [ ! -e /tmp/stop ]; do put /mnt/$h/$h $((n += 1)) || { echo "$h" >>/tmp/errors; exit; }; echo $n >/tmp/$h; pause; done) & done
-is "the volume moves" "\[0\]" luna volume replace /mnt/h1 /dev/san/h1 /dev/san/h1n
+is "the volume moves" "\[0\]" luna volume replace --force /mnt/h1 /dev/san/h1 /dev/san/h1n
 touch /tmp/stop; wait
 is "no writer got an error" "No such file" cat /tmp/errors
 is "one LUN is left" "(/dev/san/h2n|$(readlink /dev/san/h2n)).*\[0\]" luna volume status /mnt/h2

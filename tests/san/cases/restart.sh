@@ -7,9 +7,7 @@
 . disks
 BLOCKS=1024
 declare -A device
-# The previous release must support the volume's feature level.
-compatible=1 lunas
-is "feature level" "\[0\]" luna tune /mnt/h1 level=9
+lunas
 truncate -s 8M /mnt/h1/reads.raw /mnt/h1/writes.raw
 device[reads]=$(luna attach --lock exclusive /mnt/h1/reads.raw)
 device[writes]=$(luna attach --lock exclusive --bypass-writes /mnt/h1/writes.raw)

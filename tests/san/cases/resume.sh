@@ -11,7 +11,7 @@ export LUNA_UNLIMITED_RESUMES=1
 lunas -o resume
 truncate -s 8M /mnt/h1/vm.raw
 put_random /mnt/h1/attached.raw 1M
-device=$(luna attach --bypass-writes /mnt/h1/attached.raw)
+device=$(luna attach --lock none --bypass-writes /mnt/h1/attached.raw)
 is "an attached image has FUSE bypass" "\[0\]" direct "$device"
 has_events() { (($(luna events /mnt/h2 | grep -c "$2") >= $1)); }
 wait_for_events() { soon has_events "$@" || soon has_events "$@"; }
@@ -44,5 +44,5 @@ is "the guest has had no error" "^[^a-z]*\[1\]" grep -v " 0 wrong, 0 errors" /ru
 is "  the other host finds all its writes" "\[0\]" hammer check /mnt/h2/vm.raw /run/vm.state $BLOCKS
 is "the attached image was not resumed" "\[0\]" has_events 1 "could not resume attached.raw"
 is "  its device is gone" "\[0\]" soon no_device
-is "  it can be attached again" "\[0\]" luna attach /mnt/h1/attached.raw
+is "  it can be attached again" "\[0\]" luna attach --lock none /mnt/h1/attached.raw
 finish

@@ -23,7 +23,7 @@ dmesg -C; sleep 6
 is "the periodic check causes no read errors" "^0 " grep -c 'I/O error' <(dmesg)
 
 head -c 1M /dev/zero >/mnt/h1/disk
-disk=$(luna attach --bypass-writes /mnt/h1/disk)
+disk=$(luna attach --lock none --bypass-writes /mnt/h1/disk)
 is "the writes of an attached image bypass the daemon" "\[0\]" direct "$disk"
 hammer run "$disk" /run/state 256 2 8 10 >/run/guest &
 sleep 2

@@ -8,7 +8,7 @@ losetup /dev/loop1 /dev/shm/meta; losetup /dev/loop2 /dev/shm/data
 pool() { echo "0 $(($1 * 2048)) thin-pool /dev/loop1 /dev/loop2 128 0 1 error_if_no_space"; }
 dmsetup create pool --table "$(pool 200)"; dmsetup message pool 0 "create_thin 0"
 dmsetup create thin --table "0 $((4 << 21)) thin /dev/mapper/pool 0"
-is "mkfs" "\[0\]" luna mkfs -y -f /dev/mapper/thin
+is "mkfs" "\[0\]" luna mkfs -y -f --undelete off /dev/mapper/thin
 mkdir -p /mnt/h1; is "mount" "\[0\]" luna mount /dev/mapper/thin /mnt/h1 --name h1 -o fence=lease
 put /mnt/h1/small before
 head -c 400M /dev/urandom >/dev/shm/random

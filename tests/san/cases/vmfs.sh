@@ -34,7 +34,7 @@ is "  and refuses writes" "\[0\]$" refuses_writes "$V"
 
 table=$(dmsetup table "$V")
 truncate -s 4M /mnt/h2/other.raw
-must luna attach /mnt/h2/other.raw
+must luna attach --lock none /mnt/h2/other.raw
 kill -KILL "$(pgrep -f 'mount --daemon /dev/san/h2 ')"
 must umount -il /mnt/h2
 is "a daemon with an attached disk is killed, and mounts again" "\[0\]$" timeout 90 luna mount /dev/san/h2 /mnt/h2 --name h2

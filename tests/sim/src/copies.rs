@@ -1,7 +1,7 @@
 //! The array copies the LUN while the usual faults happen, and another host tries to mount the copy or the original. Neither has an identity.
 //!
 //! The visitor asks the members as a mount does (`luna_cluster::origin`). If that shows nothing, it runs a production membership core on the
-//! copy, with a program that powers failed hosts off. Meanwhile, hosts lose their paths, are out of its reach, or run an earlier release.
+//! copy, with a program that powers failed hosts off. Meanwhile, hosts lose their paths, are out of its reach, or do not tell their last heartbeat.
 //!
 //! Invariants: the program is never run on a copy, and the original is never taken for a copy.
 
@@ -39,7 +39,7 @@ pub struct Visits {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reach {
     Answers,
-    EarlierRelease,
+    DoesNotTell,
     Unreachable,
 }
 
@@ -109,7 +109,7 @@ impl World {
             Some(copy) => heartbeats(copy, &world.layout),
             None => heartbeats(&world.lun.medium.lock().content(), &world.layout),
         };
-        let reach = [Reach::Answers, Reach::Answers, Reach::EarlierRelease, Reach::Unreachable][self.rng.usize(0..4)];
+        let reach = [Reach::Answers, Reach::Answers, Reach::DoesNotTell, Reach::Unreachable][self.rng.usize(0..4)];
         let before = look(self);
         let mut inquiry = Inquiry::default();
         for _ in 0..MAX_ROUNDS {

@@ -82,8 +82,6 @@ pub enum Broken {
     LeavesTheJournalDirty,
     /// Freed blocks are reused before the freeing transaction is durable.
     ReusesFreedBlocksAtOnce,
-    /// A freeze of the metadata does nothing.
-    FreezesInWordsOnly,
     /// Metadata is written back before its record is in the journal. Crash states only.
     WritesHomeBeforeTheRecord,
     /// A record is written before the data that it maps is durable. Crash states only.
@@ -180,7 +178,7 @@ pub enum Broken {
 
 impl Broken {
     /// All rules.
-    pub const ALL: [Self; 63] = [
+    pub const ALL: [Self; 62] = [
         Self::DropsEarlyLockMessages,
         Self::DeliversTwice,
         Self::WritesThroughAShutGate,
@@ -198,7 +196,6 @@ impl Broken {
         Self::LeavesTornBlocks,
         Self::LeavesTheJournalDirty,
         Self::ReusesFreedBlocksAtOnce,
-        Self::FreezesInWordsOnly,
         Self::WritesHomeBeforeTheRecord,
         Self::RecordsBeforeTheirData,
         Self::RetiresTooEarly,
@@ -260,9 +257,6 @@ pub struct Setup {
     pub calm: bool,
     /// Simulate files with the production file system, not only locks.
     pub files: bool,
-    /// Sometimes a host freezes the metadata, and the production check reads the LUN meanwhile. Files only. This is an option because
-    /// it changes the run of every seed.
-    pub freezes: bool,
     /// Guests make snapshots, clones and rollbacks. Files only. This is an option because it changes the run of every seed.
     pub versions: bool,
     /// Hosts retain, restore, split and export images, and quiesce as for `luna freeze`. Files only, together with `versions`.
@@ -297,14 +291,13 @@ impl Setup {
     /// The usual simulation of locks.
     pub fn of(seed: u64) -> Self {
         let at_once = Self::AT_ONCE;
-        let (calm, files, freezes, versions, luns, target, attach, talk) = (false, false, false, false, false, false, false, false);
+        let (calm, files, versions, luns, target, attach, talk) = (false, false, false, false, false, false, false);
         Self {
             seed,
             hosts: 0,
             faults_ms: 40_000,
             calm,
             files,
-            freezes,
             versions,
             maintenance: false,
             streams: false,

@@ -34,9 +34,6 @@ struct Args {
     /// Disable this rule (see `Broken`) and count the seeds that notice it.
     #[arg(long)]
     broken: Option<String>,
-    /// Files: hosts freeze the metadata now and then, and the check reads the LUN meanwhile
-    #[arg(long)]
-    freezes: bool,
     /// Files and crash: there are snapshots, clones and rollbacks
     #[arg(long)]
     versions: bool,
@@ -132,10 +129,9 @@ fn broken(args: &Args) -> anyhow::Result<Option<Broken>> {
 
 /// The options that change the meaning of a seed.
 fn options(args: &Args) -> String {
-    let Args { calm, freezes, versions, maintenance, streams, luns, target, attach, at_once, .. } = *args;
+    let Args { calm, versions, maintenance, streams, luns, target, attach, at_once, .. } = *args;
     let all = [
         (calm, " --calm"),
-        (freezes, " --freezes"),
         (versions, " --versions"),
         (maintenance, " --maintenance"),
         (streams, " --streams"),
@@ -164,7 +160,6 @@ fn world(args: &Args, first: u64, files: bool, name: &str) -> anyhow::Result<()>
         let faults_ms = if args.faults_ms == 0 { usual.faults_ms } else { args.faults_ms };
         match run(&Setup {
             at_once: args.at_once,
-            freezes: args.freezes,
             versions: args.versions,
             maintenance: args.maintenance,
             streams: args.streams,
@@ -305,7 +300,6 @@ fn add_files(a: Stats, b: Stats) -> Stats {
         withdrawals: a.withdrawals + b.withdrawals,
         refused_fences: a.refused_fences + b.refused_fences,
         replays: a.replays + b.replays,
-        looks: a.looks + b.looks,
         requests: a.requests + b.requests,
         beside: a.beside + b.beside,
         late_writes: a.late_writes + b.late_writes,

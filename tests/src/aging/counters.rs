@@ -8,11 +8,9 @@ use std::{
 };
 
 /// Time limit for background work.
-pub(super) const MAX_WAIT: Duration = Duration::from_secs(240);
+pub(super) const MAX_WAIT: Duration = Duration::from_mins(4);
 /// Interval between two polls while a host comes to rest.
 const REST_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between two polls of the defragmentation backlog. It is short, because a year waits for the backlog on each day.
-const BACKLOG_INTERVAL: Duration = Duration::from_millis(10);
 /// A deleted snapshot counts as freed once no transaction has run for this long.
 const FREEING_INTERVAL: Duration = Duration::from_millis(50);
 /// A daemon makes freed blocks usable this often.
@@ -69,11 +67,6 @@ impl Counters {
 pub fn wait_for_rest(dir: &Path) -> Result {
     let mut previous = None;
     poll(dir, "has not come to rest", REST_INTERVAL, |now| previous.replace(now) == Some(now) && !now.has_work_left())
-}
-
-/// Waits until the background job of the mount at `dir` has nothing left to defragment.
-pub(super) fn wait_for_autodefrag(dir: &Path) -> Result {
-    poll(dir, "has not finished defragmenting", BACKLOG_INTERVAL, |now| now.defrag_backlog_bytes.unwrap_or(0) == 0)
 }
 
 /// Waits until the mount at `dir` has freed a deleted snapshot, and can use its blocks again.

@@ -41,7 +41,7 @@ fn discards_after(volume: &Volume, delete: impl FnOnce() -> Result) -> Result<u6
     let used_before = used_bytes(&volume.dir)?;
     delete()?;
     wait_until("freeing the snapshots", MAX_WAIT, || used_bytes(&volume.dir).is_ok_and(|used| used < used_before))?;
-    // An earlier release does not report its backlog, so the count must also have stopped growing.
+    // The count must also have stopped growing.
     loop {
         let discards = volume.lun.discards()?;
         wait_for_rest(&volume.dir)?;

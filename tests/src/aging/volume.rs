@@ -2,7 +2,7 @@
 
 use super::{
     BLOCK_BYTES, LoopLun, MIB,
-    counters::{Counters, MAX_WAIT, wait_for_autodefrag},
+    counters::{Counters, MAX_WAIT},
     workload::Scattered,
 };
 use crate::{
@@ -24,7 +24,7 @@ use std::{
 };
 
 /// Time limit of a measurement, after which its daemons are killed.
-pub(super) const TIME_LIMIT: Duration = Duration::from_secs(1800);
+pub(super) const TIME_LIMIT: Duration = Duration::from_mins(30);
 /// Number of writes that a guest keeps in flight.
 const QUEUE_DEPTH: usize = 16;
 
@@ -195,11 +195,8 @@ impl Image {
     /// Runs the automatic defragmentation that a real day would bring.
     pub(super) fn run_daily_pass(&self, changed_bytes: u64) -> Result {
         let command = Command::DefragPass { ino: self.file.metadata()?.ino(), changed_bytes };
-        match luna_control::ask::<Defragmented>(connect_to(&self.dir, MAX_WAIT)?, &command) {
-            // An earlier release starts by itself after the writes.
-            Err(error) if error.to_string().contains(luna_control::command::UNKNOWN) => wait_for_autodefrag(&self.dir),
-            reply => Ok(reply.map(drop)?),
-        }
+        luna_control::ask::<Defragmented>(connect_to(&self.dir, MAX_WAIT)?, &command)?;
+        Ok(())
     }
 
     /// Writes one block without a flush.

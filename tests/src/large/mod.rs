@@ -25,7 +25,7 @@ use std::time::Duration;
 pub const PAGE_BYTES: u64 = history::PAGE_BLOCKS * luna_format::BLOCK_U64;
 /// The memory that the written blocks of a LUN may take.
 const MAX_WRITTEN_BYTES: u64 = 32 * GIB;
-const TIME_LIMIT: Duration = Duration::from_secs(3600);
+const TIME_LIMIT: Duration = Duration::from_hours(1);
 const QUEUE_DEPTH: u64 = 8;
 const IMAGE: &str = "image.raw";
 

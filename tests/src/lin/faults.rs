@@ -19,7 +19,7 @@ use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 /// Time limit for an eviction, and for the end of the programs of a failed host.
-const EVICTION: Duration = Duration::from_secs(60);
+const EVICTION: Duration = Duration::from_mins(1);
 /// The file that a host has locked when it falls silent.
 const CONTESTED_FILE: &str = "contested";
 

@@ -113,9 +113,9 @@ pub struct Report {
 /// Maximum number of system call errors in a report.
 const SHOWN: usize = 5;
 /// Time limit for an unmount and similar steps.
-const UNMOUNT: Duration = Duration::from_secs(60);
+const UNMOUNT: Duration = Duration::from_mins(1);
 /// Length of a round. Each round has new objects, so the histories fit into memory.
-const ROUND: Duration = Duration::from_secs(60);
+const ROUND: Duration = Duration::from_mins(1);
 
 /// Runs the workers, and checks the results.
 pub fn run(options: &Options) -> Result<Report> {

@@ -31,7 +31,7 @@ impl Mounts {
             // This directory has an entry for each FUSE mount.
             tool("mount", &["-t", "fusectl", "fusectl", CONNECTIONS])?;
         }
-        let table = String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned();
+        let table = String::from_utf8_lossy_owned(fs::read("/proc/self/mountinfo")?);
         let mut found = Self { daemons: Vec::new(), connections: Vec::new() };
         for (n, host) in cluster.hosts.iter().enumerate() {
             let dir = host.dir.display().to_string();

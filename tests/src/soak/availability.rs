@@ -16,7 +16,7 @@ const MAX_SILENCE_MS: u64 = 8000;
 /// The longest run of a fault that has no limit.
 const UNLIMITED_MS: u64 = 40_000;
 /// Generous, because the test may run on an overloaded server.
-const MAX_EXTRA_PAUSE: Duration = Duration::from_secs(60);
+const MAX_EXTRA_PAUSE: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Glitch {

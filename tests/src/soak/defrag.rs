@@ -14,7 +14,7 @@ use std::{
 };
 
 /// Time limit for one command.
-const MAX_DURATION: Duration = Duration::from_secs(120);
+const MAX_DURATION: Duration = Duration::from_mins(2);
 /// A rate at which the command is still running when its host is killed.
 const SLOW_RATE: &str = "1M";
 

@@ -70,7 +70,7 @@ const ODDS: &[(Fault, u32)] = &[
 ];
 
 /// Time limit for an eviction, which may wait for the failover time.
-const EVICTION: Duration = Duration::from_secs(120);
+const EVICTION: Duration = Duration::from_mins(2);
 /// Time limit until all workers make progress.
 const PROGRESS_LIMIT: Duration = Duration::from_secs(90);
 

@@ -126,11 +126,12 @@ pub fn soak(options: &Options) -> Result<(Value, Option<String>)> {
 
 impl Conductor {
     fn new(options: &Options) -> Result<Self> {
-        let time_limit = options.time.unwrap_or(Duration::from_secs(90)) * 2 + Duration::from_secs(600);
+        let time_limit = options.time.unwrap_or(Duration::from_secs(90)) * 2 + Duration::from_mins(10);
         ensure!([0, HOSTS].contains(&options.devices.len()), "each of the {HOSTS} hosts needs a device");
         let net = Net::new(HOSTS)?;
         net.lose_large_packets()?;
         let setup = Setup {
+            has_undelete: true,
             has_tiny_cache: true,
             bytes: LUN_BYTES,
             // A file in memory cannot be write-protected while it is open.
@@ -289,7 +290,7 @@ impl Conductor {
             self.sample();
             self.survivor.sample()?;
         }
-        if self.reported.elapsed() > Duration::from_secs(60) {
+        if self.reported.elapsed() > Duration::from_mins(1) {
             self.reported = Instant::now();
             let (ops, gib) = (self.sum(|p| p.tally.ops), self.sum(|p| p.tally.verified) >> 30);
             let faults: u64 = self.faults.values().sum();
@@ -381,7 +382,7 @@ fn read_seldom(log: &Path) -> Result {
         while let Ok(length) = pipe.read(&mut room) {
             // One of the faults fills this file system.
             let _ = copy.write_all(&room[..length]);
-            std::thread::sleep(Duration::from_secs(120));
+            std::thread::sleep(Duration::from_mins(2));
         }
     });
     Ok(())

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// The program of `on_evict` differs from that of `luna setup`, because the workers are no VMs.
 pub(super) const MOUNT_OPTIONS: &str = "resume=auto,on_evict=/bin/true";
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_mins(2);
 /// A worker reports once per second.
 const TIME_FOR_LATE_ERRORS: Duration = Duration::from_secs(3);
 

@@ -1,7 +1,6 @@
 //! Copies of a LUN without an identity: they are refused while their members use the original, never make a host power another one off, and
 //! become volumes with `luna resignature`. `tests/san/cases/copy.sh` tests LUNs with a WWID.
 
-use crate::upgrade::level_4_release;
 use anyhow::ensure;
 use luna_tests::{Cluster, Kind, Output, Result, Server, Setup, tool};
 use rustix::process::Signal;
@@ -10,11 +9,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// A cluster whose first host is mounted, with the shortest lease. The second host is for the copy.
-fn cluster(name: &str, first_host_binary: Option<&Path>) -> Result<Cluster> {
-    let mut cluster = Cluster::with(name, Setup { bytes: 1 << 30, slots: 2, hosts: 0, is_compatible: true, ..Setup::default() })?;
+fn cluster(name: &str) -> Result<Cluster> {
+    let mut cluster = Cluster::with(name, Setup { bytes: 1 << 30, slots: 2, hosts: 0, ..Setup::default() })?;
     cluster.add_host()?;
     cluster.add_host()?;
-    first_host_binary.map_or_else(|| cluster.mount(0), |binary| cluster.mount_by(0, binary))?;
+    cluster.mount(0)?;
     cluster.luna(&["tune", &text(&cluster.hosts[0].dir), "lease=6s", "beat=200ms", "failover=6s"])?.ok("tune")?;
     let program = cluster.dir.join("fence");
     fs::write(&program, format!("#!/bin/sh\necho \"$2\" >>{}/powered-off\n", cluster.dir.display()))?;
@@ -71,7 +70,7 @@ fn expect_undisturbed(cluster: Cluster) -> Result {
 
 #[test]
 fn a_copy_of_a_live_lun_is_refused_until_it_is_resignatured() -> Result {
-    let cluster = cluster("copy-live", None)?;
+    let cluster = cluster("copy-live")?;
     let [copy] = copy(&cluster, [&cluster.lun_file()])?;
     write_day(&cluster, "friday")?;
     let modified = fs::metadata(&copy)?.modified()?;
@@ -88,23 +87,10 @@ fn a_copy_of_a_live_lun_is_refused_until_it_is_resignatured() -> Result {
     expect_two_volumes(cluster, &copy)
 }
 
-#[test]
-#[ignore = "needs a build of the release with feature level 4: make test-release"]
-fn a_host_of_an_older_release_keeps_a_copy_from_mounting() -> Result {
-    let Some(previous) = level_4_release() else { return Ok(()) };
-    let cluster = cluster("copy-previous", Some(&previous))?;
-    let [copy] = copy(&cluster, [&cluster.lun_file()])?;
-    expect_refusal(&mount_second_host(&cluster, &copy)?, "may be a copy: host-a is running")?;
-    cluster.luna(&["resignature", &copy])?.ok("resignature")?;
-    let dir = text(&cluster.hosts[1].dir);
-    tool(&text(&previous), &["mount", &copy, &dir, "--name", "second", "--listen", "127.0.0.1:0", "--log", &format!("{dir}.log")])?;
-    expect_two_volumes(cluster, &copy)
-}
-
 /// The host has mounted again since the copy was made, so it no longer listens at the address in the copy.
 #[test]
 fn a_copy_that_goes_unnoticed_powers_no_host_off() -> Result {
-    let cluster = cluster("copy-stale", None)?;
+    let cluster = cluster("copy-stale")?;
     let [copy] = copy(&cluster, [&cluster.lun_file()])?;
     cluster.umount(0)?;
     cluster.mount(0)?;
@@ -114,7 +100,7 @@ fn a_copy_that_goes_unnoticed_powers_no_host_off() -> Result {
 
 #[test]
 fn a_host_without_paths_does_not_make_the_original_a_copy() -> Result {
-    let mut cluster = cluster("copy-paths", None)?;
+    let mut cluster = cluster("copy-paths")?;
     cluster.umount(0)?;
     let cable = cluster.own_cable(0)?;
     cluster.mount(0)?;
@@ -130,7 +116,7 @@ fn a_host_without_paths_does_not_make_the_original_a_copy() -> Result {
 
 #[test]
 fn a_replica_becomes_the_original() -> Result {
-    let mut cluster = cluster("copy-site", None)?;
+    let mut cluster = cluster("copy-site")?;
     let [copy] = copy(&cluster, [&cluster.lun_file()])?;
     cluster.kill(0)?;
     let result: serde_json::Value =
@@ -148,12 +134,11 @@ fn a_replica_becomes_the_original() -> Result {
 /// The map of the copy names the addresses of the original, whose servers would fence its host.
 #[test]
 fn commands_on_a_copy_of_several_luns_leave_the_original_alone() -> Result {
-    let cluster = cluster("copy-luns", None)?;
+    let cluster = cluster("copy-luns")?;
     let dir = text(&cluster.hosts[0].dir);
     let image = cluster.dir.join("more.img");
     File::create(&image)?.set_len(1 << 30)?;
     let server = Server::start(Kind::Luna, &image, &cluster.dir.join("more.sock"), &cluster.dir.join("more.log"), "")?;
-    cluster.luna(&["tune", &dir, "level=4"])?.ok("tune")?;
     cluster.luna(&["volume", "add", &dir, &server.lun])?.ok("volume add")?;
     let [first, second] = copy(&cluster, [&cluster.lun_file(), &image])?;
 

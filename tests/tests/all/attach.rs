@@ -1,7 +1,7 @@
 //! `luna attach` on this host's kernel, with or without device-mapper. FUSE bypass needs the guests of `tests/san`.
 
 use crate::on_evict::Process;
-use crate::restart::kit::{LIMIT, expect_failure, restart, restart_with, script, two_hosts};
+use crate::restart::kit::{LIMIT, expect_failure, restart, two_hosts};
 use anyhow::ensure;
 use luna_tests::io::{Aligned, direct, expect};
 use luna_tests::{Cluster, Output, Result, Setup, have, luna_bin, wait_until};
@@ -40,8 +40,6 @@ fn only_the_holder_can_repeat_its_request_even_after_a_restart() -> Result {
     let cluster = cluster_with_image("holder", two_hosts())?;
     let device = attach(&cluster, 0, &FOR_WEB)?;
     let open = direct(&device)?;
-    let only_version_1 = script(&cluster, "earlier", r#"exec "$luna" "$1" "$(printf %s "$2" | sed 's/"state_version":2/&9/')""#)?;
-    expect_failure(&restart_with(&cluster, &only_version_1)?, "cannot read the state")?;
     restart(&cluster, 0)?;
     write(&open, 1)?;
     ensure!(attach(&cluster, 0, &FOR_WEB)? == device);
@@ -62,11 +60,25 @@ fn only_the_holder_can_repeat_its_request_even_after_a_restart() -> Result {
 }
 
 #[test]
+fn a_plain_attach_locks_the_image_and_a_second_one_only_resizes() -> Result {
+    let cluster = cluster_with_image("plain-attach", two_hosts())?;
+    let device = attach(&cluster, 0, &["attach"])?;
+    expect_failure(&on_image(&cluster, 1, &["attach"])?, "use --lock shared")?;
+    let mut open = File::open(&device)?;
+    File::options().write(true).open(cluster.path(0, IMAGE))?.set_len(2 << 20)?;
+    ensure!(attach(&cluster, 0, &["attach"])? == device && open.seek(SeekFrom::End(0))? == 2 << 20);
+    drop(open);
+    expect_failure(&on_image(&cluster, 1, &["attach", "--holder", "VM db"])?, "in use on host-a")?;
+    attach(&cluster, 1, &["attach", "--lock", "shared"])?;
+    cluster.finish()
+}
+
+#[test]
 fn a_new_user_of_an_open_device_sees_the_current_data_and_size() -> Result {
     let cluster = cluster_with_image("stale-cache", two_hosts())?;
     let image = direct(&cluster.path(1, IMAGE))?;
     write(&image, 1)?;
-    let mut buffered = File::open(attach(&cluster, 0, &["attach"])?)?;
+    let mut buffered = File::open(attach(&cluster, 0, &["attach", "--lock", "none"])?)?;
     expect(&buffered, 0, 4096, 1, "the first read")?;
     write(&image, 2)?;
     expect_failure(&on_image(&cluster, 0, &FOR_WEB)?, "is in use")?;

@@ -327,7 +327,7 @@ fn an_interrupted_export_leaves_nothing_that_looks_complete() -> Result {
         let mut child = Command::new(luna_bin()).args(site.arguments(0, "a", None)).stdout(Stdio::null()).spawn()?;
         let has_data =
             || site.backups.read_dir().into_iter().flatten().flatten().any(|file| file.metadata().is_ok_and(|file| file.len() > 0));
-        let begun = wait_until("the export has written data", Duration::from_secs(60), has_data);
+        let begun = wait_until("the export has written data", Duration::from_mins(1), has_data);
         kill_process(Pid::from_child(&child), signal)?;
         limit("none")?;
         ensure!(!child.wait()?.success(), "the export has completed before the signal");

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use std::fs::{self, File};
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_mins(1);
 
 fn start(name: &str, hosts: usize) -> Result<(Cluster, Superblock)> {
     let cluster = Cluster::with(name, Setup { hosts, slots: 4, bytes: 1 << 30, kind: Kind::LunaVolatile, ..Setup::default() })?;

@@ -20,7 +20,7 @@ fn clear(what: &str, out: &Output, words: &[&str]) -> Result {
     ensure!(out.err.trim().lines().count() == 1, "{what}: not one line: {}", out.err);
     let said = out.err.to_lowercase();
     ensure!(words.iter().any(|w| said.contains(w)), "{what}: none of {words:?} in: {said}");
-    ensure!(out.took < Duration::from_secs(60), "{what}: took {:?}", out.took);
+    ensure!(out.took < Duration::from_mins(1), "{what}: took {:?}", out.took);
     Ok(())
 }
 

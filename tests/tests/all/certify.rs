@@ -171,7 +171,7 @@ fn the_volume_gets_the_lease_that_a_stalling_server_needs() -> Result {
     ensure!(made.contains(&format!("from luna certify: {lease}")), "{made}");
     luna(&["fsck", "-n", &liar.lun])?.ok("fsck")?;
     fs::create_dir(&dir)?;
-    luna(&["mount", &liar.lun, &dir, "--listen", "127.0.0.1:0", "-o", "nodiscard"])?.ok("mount")?;
+    luna(&["mount", &liar.lun, &dir, "--listen", "127.0.0.1:0", "-o", "nodiscard,fence=lease"])?.ok("mount")?;
     let (settings, status) = (luna(&["tune", &dir]), luna(&["status", &dir, "--json"]));
     luna(&["umount", &dir])?.ok("umount")?;
     let (settings, status) = (settings?.out, serde_json::from_str::<Value>(&status?.out)?);
@@ -195,7 +195,7 @@ fn content_is_refused_and_unchanged() -> Result {
     let file = File::options().write(true).open(c.lun_file())?;
     file.write_all_at(&[7], (100 << 20) + 5)?;
     refused(&c, &[], "unknown data at byte 104857605")?;
-    c.mkfs()?;
+    luna(&["mkfs", &c.lun(), "--slots", "4", "--label", "test", "--force"])?.ok("mkfs")?;
     let before = fs::read(c.lun_file())?;
     refused(&c, &[], "holds the Luna volume 'test'")?;
     refused(&c, &["--force"], "confirm --force with --yes")?;
@@ -278,7 +278,7 @@ fn long_run(c: &Cluster) -> Result<[Child; 2]> {
         Result::Ok(command.stdout(log.try_clone()?).stderr(log).spawn()?)
     };
     let hosts = [start("kvm1")?, start("kvm2")?];
-    wait_until("the checks", Duration::from_secs(120), || said(c, "kvm2").contains("read-after-write consistency"))?;
+    wait_until("the checks", Duration::from_mins(2), || said(c, "kvm2").contains("read-after-write consistency"))?;
     Ok(hosts)
 }
 
@@ -330,7 +330,7 @@ fn delete_images(c: &Cluster, lun: &str, options: &str) -> Result<(String, bool)
     let dir = c.dir.join("volume");
     fs::create_dir_all(&dir)?;
     let shown = dir.display().to_string();
-    let mut said = luna(&["mount", lun, &shown, "--listen", "127.0.0.1:0", "-o", options])?.ok("mount")?.err;
+    let mut said = luna(&["mount", lun, &shown, "--listen", "127.0.0.1:0", "-o", options, "-o", "fence=lease"])?.ok("mount")?.err;
     let content = vec![7; (3 << 19) + 4096];
     let images: Vec<_> = (0..8).map(|number| dir.join(format!("{number}.raw"))).collect();
     for image in &images {
@@ -354,8 +354,11 @@ fn a_volume_remembers_that_discards_destroy_its_data() -> Result {
     let c = empty_lun("certify-discards", Kind::Luna)?;
     let liar = Liar::start(&c.dir, Lie::DiscardsTooMuch)?;
     report(&liar.lun, 1, &[], 3)?;
-    for flag in ["--yes", "--force"] {
-        let made = luna(&["mkfs", &liar.lun, "--slots", "2", flag])?.ok("mkfs")?.out;
+    let refused = luna(&["mkfs", &liar.lun, "--slots", "2", "--yes"])?;
+    ensure!(refused.code == 1 && refused.err.contains("unsafe: discard; nothing was written"), "{refused:?}");
+    // The second time, only the volume knows the verdict.
+    for _ in 0..2 {
+        let made = luna(&["mkfs", &liar.lun, "--slots", "2", "--force"])?.ok("mkfs")?.out;
         ensure!(made.contains("from luna certify: no discards"), "{made}");
     }
     let (said, is_intact) = delete_images(&c, &liar.lun, "discard")?;
@@ -375,8 +378,12 @@ fn a_volume_learns_the_verdict_of_an_added_lun() -> Result {
     let liar = Liar::start(&c.dir, Lie::DiscardsTooMuch)?;
     let [first, second] = [0, 1].map(|host| c.hosts[host].dir.display().to_string());
     report(&liar.lun, 1, &[], 3)?;
+    luna(&["tune", &first, "fence=lease"])?.ok("tune")?;
     luna(&["volume", "add", &first, &liar.lun, "--force"])?.ok("volume add")?;
-    ensure!(luna(&["trim", &second])?.ok("trim")?.err.contains("the volume is not trimmed"));
+    let trimmed = luna(&["trim", &second])?;
+    ensure!(trimmed.code == 1 && trimmed.err.contains("the volume is not trimmed"), "{trimmed:?}");
+    let restarted = luna(&["restart", &second, "-o", "discard"])?;
+    ensure!(restarted.code == 1 && restarted.err.contains("the option 'discard' has no effect"), "{restarted:?}");
     c.umount(1)?;
     c.command(c.mount_command(1, &c.hosts[1].name).args(["-o", "discard"]))?.ok("mount")?;
     let status = c.ask_status(1)?;
@@ -421,7 +428,7 @@ fn a_host_that_wakes_up_leaves_a_new_run_alone() -> Result {
     let mut command = Command::new(luna_bin());
     command.args(["certify", &c.lun(), "--hosts", "1", "--time", "20s", "--name", "kvm2", "--yes"]);
     let mut again = command.stdout(log.try_clone()?).stderr(log).spawn()?;
-    let has_begun = wait_until("the new run", Duration::from_secs(120), || said(&c, "again").contains("read-after-write consistency"));
+    let has_begun = wait_until("the new run", Duration::from_mins(2), || said(&c, "again").contains("read-after-write consistency"));
     kill_process(Pid::from_child(&sleeper), Signal::CONT)?;
     let codes = [sleeper.wait()?.code(), again.wait()?.code()];
     has_begun?;

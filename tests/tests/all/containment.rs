@@ -47,8 +47,8 @@ fn check_nothing_remains(interrupt: impl FnOnce(Pid) -> rustix::io::Result<()>) 
 
     interrupt(Pid::from_child(&parent))?;
     parent.wait()?;
-    wait_until("all processes have exited", Duration::from_secs(60), || !has_processes(pid_namespace))?;
-    wait_until("the loop device is detached", Duration::from_secs(60), || !has_loop_device())?;
+    wait_until("all processes have exited", Duration::from_mins(1), || !has_processes(pid_namespace))?;
+    wait_until("the loop device is detached", Duration::from_mins(1), || !has_loop_device())?;
     Ok(fs::remove_dir_all(dir)?)
 }
 

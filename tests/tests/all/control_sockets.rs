@@ -1,6 +1,6 @@
 //! A command reaches the daemon of the mount that it names, whatever the path is like, and whatever other mounts are called.
 
-use crate::upgrade::{oldest_release, previous_release};
+use crate::upgrade::previous_release;
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Kind, Result, Server, Setup, luna_bin, run, tool};
 use serde_json::Value;
@@ -64,11 +64,6 @@ fn lun_at(luna: &Path, dir: &Path) -> Result<String> {
     Ok(status["luns"][0]["lun"].as_str().context("a LUN")?.to_owned())
 }
 
-/// Where earlier versions look for the socket of a mount.
-fn earlier_socket(dir: &Path) -> PathBuf {
-    Path::new("/run/luna").join(format!("{}.sock", dir.display().to_string().trim_matches('/').replace('/', "-")))
-}
-
 #[test]
 fn similar_and_unusual_mount_points_are_not_mistaken_for_each_other() -> Result {
     let c = Cluster::with("paths", small())?;
@@ -79,8 +74,6 @@ fn similar_and_unusual_mount_points_are_not_mistaken_for_each_other() -> Result 
     for (dir, lun) in &mounts {
         ensure!(lun_at(&luna, dir)? == *lun, "{}", dir.display());
     }
-    ensure!(!earlier_socket(&mounts[0].0).exists(), "an earlier luna would reach one of two volumes");
-    ensure!(earlier_socket(&mounts[2].0).exists(), "an earlier luna cannot reach the volume");
     std::os::unix::fs::symlink("vms/a", c.dir.join("link"))?;
     ensure!(lun_at(&luna, &c.dir.join("link"))? == mounts[1].1, "by a symbolic link");
     // one of the two ends
@@ -177,35 +170,6 @@ fn commands_and_daemons_of_two_versions_find_each_other() -> Result {
     // Each release unmounts the volume of the other one.
     for (command, (dir, _)) in [&new, &old].into_iter().zip(&mounts) {
         run(&command.display().to_string(), &[OsStr::new("umount"), dir.as_os_str()])?.ok("luna umount")?;
-    }
-    drop(all);
-    c.discard();
-    Ok(())
-}
-
-/// The oldest release names its sockets by the mount point, so `vms-a` and `vms/a` have the same name.
-#[test]
-#[ignore = "needs a build of the oldest release: make test-release"]
-fn commands_and_daemons_of_the_oldest_release_find_the_current_ones() -> Result {
-    let Some(old) = oldest_release() else { return Ok(()) };
-    let luna = luna_bin();
-    let c = Cluster::with("oldest", small())?;
-    let mut all = Volumes::new(&c);
-    let (first, lun) = all.mount(OsStr::new("vms-a"), &old)?;
-    ensure!(lun_in_status(&luna, &first)? == lun, "an earlier daemon");
-    let (new, other) = all.mount(OsStr::new("vms-b"), &luna)?;
-    ensure!(lun_in_status(&old, &new)? == other, "an earlier command");
-    // This mount has the same socket name as the first one, which keeps its socket.
-    let (same, third) = all.mount(OsStr::new("vms/a"), &luna)?;
-    ensure!(lun_in_status(&luna, &same)? == third && lun_in_status(&luna, &first)? == lun, "a current daemon beside an earlier one");
-    // An earlier daemon takes over the socket of the first one.
-    c.luna(&["umount", &same.display().to_string()])?.ok("umount")?;
-    let (again, fourth) = all.mount(OsStr::new("vms/a"), &old)?;
-    ensure!(lun_in_status(&luna, &again)? == fourth, "the newer one of two earlier daemons");
-    let error = lun_in_status(&luna, &first).err().context("the daemon of another mount answers")?;
-    ensure!(format!("{error:#}").contains("belongs to another mount"), "{error:#}");
-    for dir in [again, new, first] {
-        run("umount", &[dir.as_os_str()])?.ok("umount")?;
     }
     drop(all);
     c.discard();

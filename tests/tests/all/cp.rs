@@ -36,7 +36,7 @@ fn space(c: &Cluster, host: usize, name: &str) -> Result<Space> {
 fn wait_for_close(c: &Cluster) -> Result {
     let mount = c.hosts[0].dir.display().to_string();
     let is_closed = || c.luna(&["disks", "--json", &mount]).is_ok_and(|out| out.code == 0 && !out.out.contains("host-a"));
-    wait_until("the image has no writer", Duration::from_secs(60), is_closed)
+    wait_until("the image has no writer", Duration::from_mins(1), is_closed)
 }
 
 /// The kernel asks for at most 4 GiB at a time, so this copy takes several calls.
@@ -99,7 +99,7 @@ fn cp_copies_the_data_of_an_image_that_is_being_written() -> Result {
             // Other hosts notice a writer only after its host has pinned the lock, which it checks once a second.
             let is_copied = || fs::remove_file(c.path(1, "remote")).is_ok() && cp(&c, 1, "remote").is_ok_and(|space| space.shared == 0);
             fs::write(c.path(1, "remote"), "")?;
-            wait_until("another host copies the data", Duration::from_secs(60), is_copied)
+            wait_until("another host copies the data", Duration::from_mins(1), is_copied)
         })();
         stop.store(true, Ordering::Relaxed);
         checked
@@ -118,7 +118,7 @@ fn cp_leaves_an_image_its_space_if_its_vm_is_idle_or_no_copy_would_fit() -> Resu
     let image = io::direct(&c.path(0, "image"))?;
     fallocate(&image, FallocateFlags::empty(), 0, 32 * MIB)?;
     let is_reported = || c.luna(&["disks", "--json", &mount]).is_ok_and(|out| out.out.contains("host-a"));
-    wait_until("the other host knows the writer", Duration::from_secs(60), is_reported)?;
+    wait_until("the other host knows the writer", Duration::from_mins(1), is_reported)?;
     let copy = cp(&c, 1, "copy")?;
     ensure!(copy.shared == 0, "the image of an idle VM was cloned: {copy:?}");
     drop(image);
@@ -271,7 +271,7 @@ fn cp_of_a_thin_image_shows_only_what_was_copied() -> Result {
     check("killed", 5 * MIB, &THIN_DATA[..2])?;
     drop(killed);
     let is_freed = || fs::metadata(c.path(0, "killed")).is_ok_and(|metadata| metadata.blocks() * 512 <= 2 * MIB);
-    wait_until("the last close has freed the hidden rest", Duration::from_secs(60), is_freed)?;
+    wait_until("the last close has freed the hidden rest", Duration::from_mins(1), is_freed)?;
 
     // Hidden data is skipped by a call, and then by a new size that another host sets.
     let mut skipping = SparseCopy::start(&c, 0, "skipping")?;

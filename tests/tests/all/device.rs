@@ -124,7 +124,7 @@ fn a_disk_in_use_is_left_alone() -> Result {
     l.luna("mkfs DEV --yes --force")?.ok("mkfs")?;
     let before = l.head()?;
     let claim = fs::OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(&l.device)?;
-    for writer in ["mkfs DEV --yes --force --force", "fsck -y DEV", "wreck DEV D07 --yes"] {
+    for writer in ["mkfs DEV --yes --force --force", "fsck -y DEV"] {
         refused(&l, writer, &l.luna(writer)?, &[&l.device, "in use on this host"], &before)?;
     }
     for reader in ["fsck -n DEV", "fsck -p DEV", "status DEV", "dump DEV superblock"] {

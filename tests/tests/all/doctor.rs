@@ -55,7 +55,7 @@ fn an_unreachable_lun_does_not_block_the_command() -> Result {
     ensure!(is_still_member, "the command returned only after the host had lost its lease: {all:?}");
     ensure!(all.iter().any(|f| f["state"] != "ok" && f["check"] != "boot-mount"), "no finding about the outage: {all:?}");
     // The abandoned search keeps the mount busy until the LUN has answered it.
-    wait_until("the host is unmounted", Duration::from_secs(60), || c.umount(n).is_ok())?;
+    wait_until("the host is unmounted", Duration::from_mins(1), || c.umount(n).is_ok())?;
     c.finish()
 }
 

@@ -42,7 +42,6 @@ const TABLE: &[(&str, &str, &[&str])] = &[
     ("serve /no/file --socket s", "/no/file", &["--create SIZE"]),
     ("serve vol --socket /no/dir/s", "/no/dir/s", &["cannot listen", "No such file"]),
     ("serve vol --listen 192.0.2.1:7", "192.0.2.1:7", &["cannot listen", "Cannot assign"]),
-    ("wreck vol XX --yes", "XX", &["docs/reference/fsck-codes.md"]),
 ];
 
 #[test]

@@ -68,7 +68,7 @@ fn a_target_restarted_under_load() -> Result {
             // longer than the target is away, and until every host has finished a step after that
             std::thread::sleep(Duration::from_secs(2));
             let steps = |host: &Host| host.path("d").join(format!("{}-{round}-1", host.name)).exists();
-            let progress = wait_until("all hosts make progress", Duration::from_secs(60), || c.hosts.iter().all(steps));
+            let progress = wait_until("all hosts make progress", Duration::from_mins(1), || c.hosts.iter().all(steps));
             stop.store(true, Ordering::SeqCst);
             for worker in workers {
                 worker.join().map_err(|_| anyhow!("a worker panicked"))??;

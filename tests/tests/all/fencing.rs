@@ -140,7 +140,7 @@ fn stop_and_continue(name: &str, kind: Kind) -> Result {
         }
         std::thread::sleep(Duration::from_millis(300));
         c.signal(2, Signal::STOP)?;
-        let evicted = wait_until("the stopped host is evicted", Duration::from_secs(60), || c.members(0) == Some(2));
+        let evicted = wait_until("the stopped host is evicted", Duration::from_mins(1), || c.members(0) == Some(2));
         // The other hosts have the locks of the file now.
         let ours = io::direct(&c.path(0, "f")).and_then(|f| Ok(f.write_all_at(io::Aligned::pattern(65536, 7).bytes(), 0)?));
         c.signal(2, Signal::CONT)?;

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 const IMAGE_BYTES: u64 = 16 << 20;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Leaves room for `@s`, so that the snapshot has the longest possible name.
 const LONG: &str = match std::str::from_utf8(&[b'x'; 253]) {
     Ok(name) => name,
@@ -54,7 +54,7 @@ const COMMANDS: &[(&str, Expect)] = &[
     ("export -- NAME f.qcow2", Expect::Error),
     ("export --since=NAME@s --backing=NAME -- NAME@s f.qcow2", Expect::Error),
     ("rollback --dry-run -- NAME s", Expect::Name),
-    ("rollback -- NAME s", Expect::Success),
+    ("rollback --discard -- NAME s", Expect::Success),
     ("rollback -- NAME missing", Expect::Error),
     ("split -- NAME", Expect::Success),
     ("split -- NAME@s", Expect::Error),

@@ -96,7 +96,7 @@ impl Foreign {
     /// Runs mkfs, and mounts the volume if that succeeds. Returns the result of the last command.
     fn try_without_settings(&self, c: &mut Cluster) -> Result<Output> {
         self.restart(c, &[])?;
-        let made = c.luna(&["mkfs", &c.lun(), "--yes"])?;
+        let made = c.luna(&["mkfs", &c.lun(), "--yes", "--force"])?;
         if made.code != 0 {
             return Ok(made);
         }
@@ -110,7 +110,7 @@ impl Foreign {
         if self.is_missing() {
             return Ok(());
         }
-        let mut c = Cluster::without_volume(name, Setup { bytes: 4 << 30, ..Setup::default() })?;
+        let mut c = Cluster::without_volume(name, Setup { bytes: 4 << 30, options: "fence=lease", ..Setup::default() })?;
         if !self.needed.is_empty() {
             let refused = self.try_without_settings(&mut c)?;
             let said = refused.err.trim();
@@ -119,7 +119,8 @@ impl Foreign {
             ensure!(self.needed.iter().all(|word| said.contains(word)), "{:?} are not all in: {said}", self.needed);
         }
         self.restart(&mut c, self.needed)?;
-        c.mkfs()?;
+        // The search for data would read the whole LUN.
+        c.luna(&["mkfs", &c.lun(), "--slots", "4", "--yes", "--force"])?.ok("mkfs")?;
         for n in 0..2 {
             if c.hosts.len() == n {
                 c.add_host()?;
@@ -148,7 +149,7 @@ impl Foreign {
 /// `nbd-server` listens before it generates its Diffie-Hellman parameters. That takes a random time, and seconds on a busy host.
 fn wait_for_greeting(socket: &Path) -> Result {
     let mut connection = UnixStream::connect(socket)?;
-    connection.set_read_timeout(Some(Duration::from_secs(120)))?;
+    connection.set_read_timeout(Some(Duration::from_mins(2)))?;
     connection.read_exact(&mut [0; 8]).context("the server sends no greeting")
 }
 

@@ -1,6 +1,5 @@
 //! `luna freeze` with real mounts: what a frozen volume contains, that it does not change, and every way in which a freeze can end.
 
-use crate::upgrade::level_4_release;
 use anyhow::{Context, ensure};
 use luna_format::{BLOCK_BYTES, Block, superblock};
 use luna_tests::{Cluster, Kind, Output, Result, Server, Setup, have, io, luna_bin, tool, wait_until};
@@ -21,7 +20,7 @@ use vmap::{Extent, MapMut};
 
 const LUN_BYTES: u64 = 128 << 20;
 /// Only reached if a test fails.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 /// Longer than the interval of the background write-back.
 const OBSERVATION: Duration = Duration::from_millis(1200);
 const NOT_HELD: i32 = 124;
@@ -339,24 +338,6 @@ fn a_host_that_joins_or_fails_ends_the_freeze() -> Result {
     cluster.kill(0)?;
     expect_early_thaw(&cluster, 1)?;
     frozen.expect_broken(NOT_HELD, "has exited")?;
-    cluster.finish()
-}
-
-#[test]
-#[ignore = "needs a build of the release with feature level 4: make test-release"]
-fn a_host_of_an_older_release_is_named_before_the_command_runs() -> Result {
-    let Some(previous) = level_4_release() else { return Ok(()) };
-    let mut cluster = Cluster::with("freeze-old", Setup { bytes: LUN_BYTES, slots: 4, hosts: 1, is_compatible: true, ..Setup::default() })?;
-    cluster.add_host()?;
-    cluster.mount_by(1, &previous)?;
-    if luna_tests::run(&previous.display().to_string(), &["help", "freeze"])?.code == 0 {
-        freeze(&cluster, 0, &["--timeout", "60s", "--", "true"])?.ok("a freeze with both releases")?;
-        return cluster.finish();
-    }
-    for (host, reason) in [(0, "host-b does not reply, and may be running a release without"), (1, "served by an earlier version")] {
-        let refused = freeze(&cluster, host, &["--", "echo", "ran"])?;
-        ensure!(refused.code == 1 && refused.out.is_empty() && refused.err.contains(reason), "{refused:?}");
-    }
     cluster.finish()
 }
 

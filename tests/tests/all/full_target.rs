@@ -50,7 +50,7 @@ fn write_new(file: &Path) -> Result<std::process::Child> {
 }
 
 /// Two hosts with a disk each, and one that is not written yet, on a LUN without space.
-fn full_cluster(name: &str, options: &'static str) -> Result<(SmallDisk, Cluster)> {
+pub(crate) fn full_cluster(name: &str, options: &'static str) -> Result<(SmallDisk, Cluster)> {
     let disk = SmallDisk::new(name, "96m")?;
     let mut c = Cluster::without_volume(name, Setup { bytes: 512 << 20, options, ..Setup::default() })?;
     let lun = disk.0.join("lun");
@@ -111,7 +111,7 @@ fn only_writes_without_space_wait() -> Result {
     wait_until("the LUN has space again", Duration::from_secs(30), || c.ask_status(0).is_ok_and(|status| status.full_luns.is_empty()))?;
     for told in ["out of space for", "no longer waiting for space"] {
         let events = || c.luna(&["events", &c.hosts[0].dir.display().to_string()]);
-        wait_until(told, Duration::from_secs(60), || events().is_ok_and(|said| said.out.matches(told).count() == 1))?;
+        wait_until(told, Duration::from_mins(1), || events().is_ok_and(|said| said.out.matches(told).count() == 1))?;
     }
     c.finish()
 }
@@ -124,7 +124,7 @@ fn a_reader_does_not_wait_for_writes_without_space() -> Result {
     let mut writer = write_second_half(&c.path(0, "disk0"))?;
     wait_until_full(&c, 0)?;
     let reader = std::thread::spawn(move || io::expect(&backup, 0, 64 << 10, 0, "the first half"));
-    let ended = wait_until("the reader has its data", Duration::from_secs(60), || reader.is_finished());
+    let ended = wait_until("the reader has its data", Duration::from_mins(1), || reader.is_finished());
     ensure!(writer.try_wait()?.is_none(), "a write without space has ended");
     fs::remove_file(disk.0.join("filler"))?;
     ensure!(writer.wait()?.success(), "a write got an error");
@@ -303,7 +303,7 @@ fn an_unmount_without_the_control_socket_does_not_lose_data_that_waits_for_space
     tool("umount", &["-i", &bound])?;
     beside_bind_mount?;
     tool("mount", &["-o", "remount,size=300m", &disk.0.display().to_string()])?;
-    wait_until("the volume is unmounted", Duration::from_secs(60), || c.luna(&["umount", &dir]).is_ok_and(|ended| ended.code == 3))?;
+    wait_until("the volume is unmounted", Duration::from_mins(1), || c.luna(&["umount", &dir]).is_ok_and(|ended| ended.code == 3))?;
     ensure!(fs::read(c.path(1, "vm/big"))? == data, "the data is lost");
     c.finish()
 }
@@ -325,14 +325,14 @@ fn a_move_to_a_full_lun_holds_no_host() -> Result {
         Ok(serde_json::from_str(&out)?)
     };
     volume(0, &["replace", "--background", "0", &new.lun])?;
-    let limit = Duration::from_secs(60);
+    let limit = Duration::from_mins(1);
     wait_until("the new LUN is full", limit, || rustix::fs::statvfs(&disk.0).is_ok_and(|s| s.f_bavail == 0))?;
     let copies = |n: &usize| volume(*n, &["status"]).is_ok_and(|s| s["copies_here"] == true || s["trouble"].is_string());
     let first = (0..2).find(copies).unwrap_or(0);
     c.umount(first)?;
     let other = 1 - first;
     wait_until("the other host says what is wrong", limit, || {
-        let trouble = volume(other, &["status"]).map(|s| s["trouble"].to_string()).unwrap_or_default();
+        let trouble = volume(other, &["status"]).map_or_default(|s| s["trouble"].to_string());
         trouble.contains(&new.lun) && trouble.contains("no space left")
     })?;
     tool("mount", &["-o", "remount,size=2g", &disk.0.display().to_string()])?;
@@ -367,7 +367,7 @@ fn a_forced_unmount_ends_writes_that_wait_for_space() -> Result {
     c.luna(&["umount", "--force", "--lazy", &c.hosts[0].dir.display().to_string()])?.ok("umount")?;
     writer.wait()?;
     let log = c.dir.join(format!("{}.log", c.hosts[0].name));
-    wait_until("the host is gone", Duration::from_secs(60), || fs::read_to_string(&log).is_ok_and(|log| log.contains("left the volume")))?;
+    wait_until("the host is gone", Duration::from_mins(1), || fs::read_to_string(&log).is_ok_and(|log| log.contains("left the volume")))?;
     let log = fs::read_to_string(&log)?;
     ensure!(!log.contains("writes are in flight"), "the host has not left in order: {log}");
     fs::remove_file(disk.0.join("filler"))?;

@@ -103,7 +103,7 @@ fn the_space_of_a_host_that_failed_soon_is_counted() -> Result {
     drop(disk);
     c.kill(1)?;
     let used = || rustix::fs::statvfs(c.path(0, "")).is_ok_and(|s| (s.f_blocks - s.f_bfree) * s.f_frsize >= 1 << 30);
-    wait_until("the space of the failed host is known", Duration::from_secs(120), used)?;
+    wait_until("the space of the failed host is known", Duration::from_mins(2), used)?;
     c.finish()
 }
 
@@ -168,7 +168,7 @@ fn giving_space_back_needs_no_space() -> Result {
         for name in names {
             fs::remove_file(path(name)).with_context(|| format!("the deletion of {name}"))?;
         }
-        wait_until(&format!("the space of {names:?} is free"), Duration::from_secs(120), || free_bytes() >= before + bytes)?;
+        wait_until(&format!("the space of {names:?} is free"), Duration::from_mins(2), || free_bytes() >= before + bytes)?;
     }
     File::create(path("plain.raw")).context("the truncation to 0 bytes")?;
     drop(open_files);

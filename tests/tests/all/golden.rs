@@ -61,6 +61,12 @@ impl Golden {
         Ok(())
     }
 
+    fn has_level(&self, level: u32) -> Result {
+        let slots: serde_json::Value = serde_json::from_str(&self.luna("dump", &["LUN", "slots", "--json"])?.ok("luna dump")?.out)?;
+        ensure!(slots["feature level"].as_str() == Some(&level.to_string()), "expected feature level {level}: {slots}");
+        Ok(())
+    }
+
     fn is_clean(&self) -> Result {
         self.luna("fsck", &["-n", "LUN"])?.ok("luna fsck -n").map(drop)
     }
@@ -90,12 +96,15 @@ fn volumes_of_every_released_format() -> Result {
             mounted.is_clean().with_context(what)?;
         }
         mounted.holds_with("standalone", below).with_context(what)?;
+        mounted.has_level(1).with_context(what)?;
         mounted.holds(below).with_context(what)?;
+        mounted.has_level(luna_format::cluster::FEATURE_LEVEL).with_context(what)?;
         mounted.is_clean().with_context(what)?;
         let repaired = Golden::unpack(image, "repaired")?;
         let done = repaired.luna("fsck", &["-y", "LUN"])?;
         ensure!(matches!(done.code, 0 | 1), "{}: fsck -y: {}{}", what(), done.out, done.err);
         repaired.is_clean().with_context(what)?;
+        repaired.has_level(1).with_context(what)?;
         repaired.holds(below).with_context(what)?;
     }
     Ok(())

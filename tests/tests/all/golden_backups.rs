@@ -48,13 +48,13 @@ impl Backups {
     }
 
     fn restore_old_recovery_points(&self) -> Result {
-        let list = self.json(&["restore", "secondary/replica", "--list"])?;
+        let list = self.json(&["replica", "list", "secondary/replica"])?;
         let names: Vec<&str> =
             list["recovery_points"].as_array().into_iter().flatten().filter_map(|point| point["name"].as_str()).collect();
         ensure!(names.len() >= 2, "recovery points are missing: {list}");
         for name in names {
             let copies = format!("secondary/test-{name}");
-            self.json(&["restore", "secondary/replica", "--at", name, "--into", &copies])?;
+            self.json(&["replica", "test", "secondary/replica", "--at", name, "--into", &copies])?;
             self.compare_images(&format!("expected/{name}"), &copies)?;
         }
         Ok(())
@@ -85,7 +85,7 @@ impl Backups {
         let images = format!("{source}/vm");
         let round = self.json(&["send", &images, "--dir", &format!("{source}/replica"), "--via", &receiver, "--to", &replica])?;
         ensure!(round["sent_bytes"].as_u64().is_some_and(|bytes| bytes <= MAX_INCREMENT_BYTES), "the old base was not used: {round}");
-        self.json(&["restore", &replica, "--replace"])?;
+        self.json(&["replica", "failover", &replica, "--replace"])?;
         self.compare_images(&images, &format!("{target}/vm"))
     }
 }

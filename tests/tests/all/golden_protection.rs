@@ -71,12 +71,21 @@ fn date_of(backup: &Value) -> Result<&str> {
     backup["backup"].as_str().and_then(|name| name.split(['-', 'T']).nth(1)).context("no date")
 }
 
+/// Whether the golden release has recorded ACLs, as those from 0.8.0 on do. Its first backups are never written again.
+fn records_acls() -> Result<bool> {
+    let first = tool("find", &[&text(path("share")), "-name", "00001-*.json", "-path", "*/images-100.*", "-exec", "cat", "{}", "+"])?;
+    Ok(first.contains("\"acl\""))
+}
+
 /// Compares a file with its original, and the owners and permissions of it and its directories.
 fn compare(expected: &str, restored: &str, file: &str) -> Result {
     tool("cmp", &[path(expected).join(file), path(restored).join(file)])?;
     for entry in Path::new(file).ancestors().filter(|entry| entry.parent().is_some()) {
         let rights = |root: &str| path(root).join(entry).metadata().map(|about| [about.uid(), about.gid(), about.mode()]);
-        ensure!(rights(expected)? == rights(restored)?, "{} has another owner or mode in {restored}", entry.display());
+        let [uid, gid, mode] = rights(expected)?;
+        // Where no ACL is recorded, the group bits may be the mask of one.
+        let mode = if expected == "primary" || records_acls()? { mode } else { mode & (!0o070 | mode << 3) };
+        ensure!([uid, gid, mode] == rights(restored)?, "{} has another owner or mode in {restored}", entry.display());
     }
     Ok(())
 }
@@ -158,7 +167,7 @@ impl Day<'_> {
         let backups = self.json("backup list share images/100", 0)?;
         ensure!(items(&backups).skip(1).all(|backup| backup["full"] == false), "the chain was not continued: {backups}");
         let snapshots = path("primary/images/100").read_dir()?.flatten().filter(|entry| text(entry.file_name()).starts_with("disk.raw@"));
-        let replica = self.json("restore secondary/replica/100 --list", 0)?;
+        let replica = self.json("replica list secondary/replica/100", 0)?;
         Ok([items(&backups).count(), snapshots.count(), items(&replica["recovery_points"]).count()])
     }
 
@@ -178,7 +187,7 @@ impl Day<'_> {
         let has_snapshot = |day: u8| names.contains(&format!("disk.raw@protect.2026-06-0{day}"));
         ensure!([1, 2, 3, 4].map(has_snapshot) == [false, true, true, true], "only the oldest snapshot should have expired: {names}");
         self.json("backup restore share images/100 --into restored/newest", 0)?;
-        self.json("restore secondary/replica/100 --into secondary/test", 0)?;
+        self.json("replica test secondary/replica/100 --into secondary/test", 0)?;
         for file in ["disk.raw", "data.raw", "100.conf"] {
             compare("primary", "restored/newest", &format!("images/100/{file}"))?;
             tool("cmp", &[path("primary/images/100").join(file), path("secondary/test").join(file)])?;

@@ -146,9 +146,11 @@ fn count_orphans(lun: &str) -> Result<u64> {
 
 fn check_content(cluster: &Cluster, manifest: &Value) -> Result {
     let found = describe(cluster, Some(luna_bin()))?;
-    for part in ["files", "commands"] {
-        ensure_contains(&manifest[part], &found[part], part)?;
-    }
+    ensure_contains(&manifest["files"], &found["files"], "files")?;
+    let mut commands = manifest["commands"].clone();
+    // The mount has raised the level.
+    commands["tune"]["level"] = FEATURE_LEVEL.into();
+    ensure_contains(&commands, &found["commands"], "commands")?;
     for number in manifest["synced_busy_files"].as_array().into_iter().flatten() {
         let content = fs::read_to_string(cluster.path(0, format!("busy/{number}"))).with_context(|| format!("busy/{number} was synced"))?;
         ensure!(content == format!("{number}\n"), "busy/{number} was synced, but contains {content:?}");
@@ -240,11 +242,12 @@ fn check_volume(release: &str, state: &str, first_use: FirstUse) -> Result {
     check_content(&cluster, &manifest)?;
     if is_dirty {
         let is_freed = || count_orphans(lun).is_ok_and(|count| count < orphans);
-        wait_until("the deleted file that a killed host had open is freed", Duration::from_secs(60), is_freed)?;
+        wait_until("the deleted file that a killed host had open is freed", Duration::from_mins(1), is_freed)?;
     }
     check_quota_is_enforced(&cluster)?;
     check_volume_is_usable(&cluster, &manifest)?;
     check_retained_images(&cluster, &manifest)?;
+    ensure!(read_features(lun)?["level"] == FEATURE_LEVEL, "the mount has not raised the feature level");
     cluster.finish()
 }
 
@@ -313,7 +316,7 @@ fn defined_compatible_bits() -> Result<u64> {
     Ok(bits)
 }
 
-/// A new volume has the newest feature level, or level 1 with `luna mkfs --compatible`.
+/// A new volume has the newest feature level, and those of the first release have level 1.
 #[test]
 fn every_feature_that_mkfs_can_write_has_a_golden_volume() -> Result {
     // The tests above verify the features that the manifests name. The volumes in `tests/golden/1` have no such manifest.

@@ -119,7 +119,7 @@ fn a_host_stands_still_while_the_volume_grows() -> Result {
     let again = c.luna(&["grow", &dir])?;
     ensure!(again.code == 1 && again.err.contains("already growing"), "{}{}", again.out, again.err);
     let all = |c: &Cluster| c.hosts[..2].iter().all(|h| size(&h.dir) > 7 * GIB);
-    wait_until("the others have the space", Duration::from_secs(60), || all(&c))?;
+    wait_until("the others have the space", Duration::from_mins(1), || all(&c))?;
     c.signal(2, Signal::CONT)?;
     c.finish()
 }
@@ -133,7 +133,7 @@ fn a_server_that_does_not_see_the_new_size() -> Result {
     ensure!(grow(&c)?.ok("luna grow")?.out.contains("already"), "the server must still report the old size");
     fs::write(c.path(0, "f"), "old")?;
     c.target_away(Duration::from_millis(200))?;
-    wait_until("the server is back", Duration::from_secs(60), || fs::read_to_string(c.path(1, "f")).is_ok_and(|t| t == "old"))?;
+    wait_until("the server is back", Duration::from_mins(1), || fs::read_to_string(c.path(1, "f")).is_ok_and(|t| t == "old"))?;
     let out = grow(&c)?.ok("luna grow")?;
     ensure!(out.out.contains("more than before"), "{}", out.out);
     let text = c.luna(&["status", &c.lun()])?.ok("luna status").context("status of the LUN")?;

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 const IMAGE_BYTES: usize = 32 << 20;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Host 0 has an image with a snapshot, and they share no blocks. Host 1 is not mounted yet.
 fn cluster_with_snapshot(name: &str) -> Result<Cluster> {

@@ -103,6 +103,8 @@ fn every_format_becomes_a_thin_disk_that_all_hosts_see() -> Result {
     // VMware on Windows writes the names in the encoding of that system
     let image = convert(&source, "Büro.vmdk", &["-O", "vmdk", "-o", "subformat=twoGbMaxExtentSparse"])?;
     let text = fs::read_to_string(&image)?.replacen("version=1", "version=1\nencoding=\"windows-1252\"", 1);
+    fs::write(&image, &text)?;
+    refused(&c, &[&image, &c.path(0, "").display().to_string()], "declares the encoding windows-1252, but contains UTF-8 at line ")?;
     fs::write(&image, text.chars().map(|c| Ok(u8::try_from(u32::from(c))?)).collect::<Result<Vec<u8>>>()?)?;
     import(&c, &[&image, &c.path(0, "").display().to_string()])?.ok("a text in another encoding")?;
     check(&c, 0, &source, "Büro.raw")?;
@@ -137,7 +139,7 @@ fn the_disks_of_an_ova_are_imported_without_unpacking_it() -> Result {
 
     // the description names the disks: a CD does not stand in for one, and the disks of oVirt have no ending
     let ovf = r#"<File ovf:href="web-disk2.vmdk" ovf:id="a"/><File ovf:href="3f0c7c1e-5a0e" ovf:id="b"/><Disk ovf:fileRef="a"/><Disk ovf:fileRef="b"/>"#;
-    fs::write(c.dir.join("web.ovf"), ovf)?;
+    fs::write(c.dir.join("web.ovf"), format!("<Envelope xmlns:ovf='urn:ovf'>{ovf}</Envelope>"))?;
     fs::write(c.dir.join("tools.iso"), "cd")?;
     convert(&source, "3f0c7c1e-5a0e", &["-O", "qcow2"])?;
     tool("tar", &["-C", &dir, "-cf", &parts, "web.ovf", "web-disk2.vmdk", "tools.iso"])?;
@@ -279,8 +281,9 @@ fn a_snapshot_of_vmware_is_merged_with_its_parent_or_refused() -> Result {
     let out = import(&c, &[&delta, &c.path(0, "web.raw").display().to_string()])?.ok("a delta with its parent")?;
     ensure!(out.err.contains("snapshots") && out.err.contains("web.vmdk"), "no warning: {}", out.err);
     check(&c, 0, &source, "web.raw")?;
-    let out = import(&c, &[&base, &c.path(0, "old.raw").display().to_string()])?.ok("the parent alone")?;
-    ensure!(out.err.contains("web-000001.vmdk is based on"), "no warning that a newer file exists: {}", out.err);
+    let old = c.path(0, "old.raw").display().to_string();
+    refused(&c, &[&base, &old], "web-000001.vmdk is based on")?;
+    import(&c, &[&base, &old, "--ignore-overlays"])?.ok("the parent alone")?;
     let cut = fs::File::options().write(true).open(&base)?;
     cut.set_len(cut.metadata()?.len() / 2)?;
     refused(&c, &[&delta, &c.path(0, "cut.raw").display().to_string()], "damaged or incomplete")?;
@@ -369,7 +372,7 @@ fn a_killed_import_leaves_a_hidden_file_that_the_next_one_removes() -> Result {
         let mut running = slow_import(&c, &source, &disk)?;
         let has_data =
             || fs::read_dir(c.path(0, "")).is_ok_and(|mut d| d.any(|e| e.is_ok_and(|e| e.metadata().is_ok_and(|m| m.blocks() > 0))));
-        wait_until("the first data", Duration::from_secs(60), has_data)?;
+        wait_until("the first data", Duration::from_mins(1), has_data)?;
         ensure!(running.try_wait()?.is_none(), "the import was too fast");
         refused(&c, &[&source, &c.path(1, "web.raw").display().to_string()], "another import")?;
         kill_process(Pid::from_child(&running), signal)?;
@@ -463,8 +466,10 @@ fn a_url_is_downloaded_also_over_a_connection_that_breaks() -> Result {
         // the datastore has a newer disk
         let delta = c.dir.join("esx-000001.vmdk");
         fs::write(&delta, "")?;
-        let out = import(&c, &[&url("esx.vmdk"), &disk("old")])?.ok("a base disk")?;
-        ensure!(out.err.contains("esx-000001.vmdk"), "no warning that a newer file exists: {}", out.err);
+        for base in ["esx.vmdk", "esx-flat.vmdk"] {
+            refused(&c, &[&url(base), &disk("old")], "esx-000001.vmdk")?;
+        }
+        import(&c, &[&url("esx.vmdk"), &disk("old"), "--ignore-overlays"])?.ok("a base disk")?;
         fs::remove_file(delta)?;
     }
     ensure!(names(&c.path(0, ""))?.len() == 6, "left: {:?}", names(&c.path(0, ""))?);
@@ -506,10 +511,9 @@ fn a_download_ends_and_has_one_version_of_the_file() -> Result {
 }
 
 #[test]
-fn a_misleading_name_gets_a_warning() -> Result {
+fn a_misleading_name_is_refused() -> Result {
     let c = Cluster::with("names", Setup { hosts: 1, ..Setup::default() })?;
     let source = make_source(&c.dir)?;
-    let out = import(&c, &[&source, &c.path(0, "old.qcow2").display().to_string()])?.ok("import")?;
-    ensure!(out.err.contains("the new image is raw"), "{out:?}");
+    refused(&c, &[&source, &c.path(0, "old.qcow2").display().to_string()], "the new image is raw")?;
     c.finish()
 }

@@ -115,7 +115,11 @@ fn a_package_is_verified_before_any_image_appears() -> Result {
     export.describe(&SYSTEM_FILE.replace("app-1.vmdk", "../outside.vmdk"), SYSTEM_DISK)?;
     export.shell("cp app-1.vmdk ../outside.vmdk")?;
     export.refuses(&[&sources[1]], "--allow")?;
-    for (script, wanted) in [("truncate -s 17M app.ovf", "limit of 16 MiB"), ("yes '<a>' | head -9999 >app.ovf", "100 levels")] {
+    for (script, wanted) in [
+        ("printf '<Envelope>\\nR&D</Envelope>' >app.ovf", "not well-formed XML at line 2, column 2"),
+        ("truncate -s 17M app.ovf", "limit of 16 MiB"),
+        ("yes '<a>' | head -9999 >app.ovf", "100 levels"),
+    ] {
         export.shell(&format!("{script}; tar -cf app.ova app.ovf app-1.vmdk"))?;
         export.refuses(&[&sources[0]], wanted)?;
     }
@@ -172,7 +176,7 @@ fn a_manifest_applies_however_a_file_is_reached() -> Result {
     export.warns(&[&ovf, "--no-verify"], "w-flat.vmdk is damaged")?;
     export.shell("cp app.ovf old.ovf; mv app.ovf new.ovf")?;
     for source in ["new.ovf", "w.vmdk", "w-flat.vmdk"] {
-        let out = import(&export.cluster, &[&export.path(source), &export.volume()])?;
+        let out = import(&export.cluster, &[&export.path(source), &export.volume(), "--ignore-overlays"])?;
         ensure!(out.code == 1 && out.err.contains("w-flat.vmdk is damaged"), "{source}: {out:?}");
     }
 
@@ -256,6 +260,8 @@ fn empty_disks_are_created_and_changes_are_merged() -> Result {
         export.yields(&[&export.path("app.ova")], &[("app-1.raw", &export.content), ("top.raw", &merged)])?;
     }
     export.yields(&[&export.path("top")], &[("top.raw", &merged)])?;
+    export.refuses(&[&ovf, "--only", "system"], "is the parent of top")?;
+    export.refuses(&[&export.path("app-1.vmdk")], "--ignore-overlays")?;
     export.shell("qemu-img create -f vmdk -b app-1.vmdk -F vmdk top; qemu-img create -f vmdk app-1.vmdk 1M")?;
     export.refuses(&[&ovf, "--only", "web"], "does not match its parent")?;
     export.shell("rm app-1.vmdk")?;
@@ -286,6 +292,7 @@ fn a_vmdk_descriptor_gets_one_verdict_on_every_way() -> Result {
         ("esx-flat.vmdk", "vsan://52a1/7c", "ovftool"),
         ("VMFS \"", "VMFSRDM \"", "raw device mapping"),
         ("#DDB", "ddb.iofilters = \"cache\"", "I/O filter 'cache'"),
+        ("UTF-8\"", "windows-1252\"\n# Büro", "declares the encoding windows-1252, but contains UTF-8 at line 4, column 4"),
         ("#DDB", &many_extents, "limit of 8192 extents"),
         ("#DDB", "ddb.iofilters = \"vmwarevmcrypt\"", "is encrypted"),
     ] {

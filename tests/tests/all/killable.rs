@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const FILE_BYTES: usize = 64 << 10;
 
 /// Opens a file, and submits 4 KiB of zeroes with Linux AIO after a line of input. The arguments are the numbers of three system calls, the file,

@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_mins(2);
 const WRITERS: u64 = 12;
 
 fn on_block_devices(name: &str, time_limit: Duration, test: impl FnOnce(Cluster) -> Result) -> Result {
@@ -27,7 +27,7 @@ fn on_block_devices(name: &str, time_limit: Duration, test: impl FnOnce(Cluster)
         run("losetup", &["--detach", &device])?.ok("losetup")?;
         devices.push(device);
     }
-    run(&luna_bin().to_string_lossy(), &["mkfs", &devices[0], "--slots", "4", "--yes"])?.ok("mkfs")?;
+    run(&luna_bin().to_string_lossy(), &["mkfs", &devices[0], "--slots", "4", "--yes", "-f"])?.ok("mkfs")?;
     test(Cluster::with(name, Setup { hosts: 2, options: "lanes=4", devices, time_limit, ..Setup::default() })?)
 }
 

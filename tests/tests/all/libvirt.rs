@@ -97,7 +97,7 @@ impl Hosts<'_> {
     fn guest_writes(&self) -> Result<Records> {
         let start = records(&self.disk(0))?;
         for host in 0..2 {
-            wait_until("new records of the guest", Duration::from_secs(60), || has(&self.disk(host), start.last + 3))?;
+            wait_until("new records of the guest", Duration::from_mins(1), || has(&self.disk(host), start.last + 3))?;
         }
         records(&self.disk(1))
     }
@@ -132,7 +132,7 @@ fn run_page(layer: &Path, way: &str, other: &str) -> Result {
     hosts.guest_writes()?;
     let clone = machines.all[1].path("/srv/vms/vm2.raw");
     let start = records(&clone)?;
-    wait_until("records of the clone", Duration::from_secs(60), || has(&clone, start.last + 3))?;
+    wait_until("records of the clone", Duration::from_mins(1), || has(&clone, start.last + 3))?;
     guide.run("Protect the VMs")?;
     hosts.guest_writes().context("after the rollback")?;
     guest_is_restored_by_its_name(&machines)?;
@@ -158,6 +158,7 @@ fn guest_is_restored_by_its_name(machines: &Machines) -> Result {
     let host =
         machines.all.iter().find(|host| host.sh("virsh domstate vm2").is_ok_and(|state| state.code == 0)).context("no host has vm2")?;
     let script = "mkdir /tmp/backups
+luna backup init /tmp/backups
 luna backup run /srv/vms --to /tmp/backups
 virsh destroy vm2
 virsh undefine vm2
@@ -167,7 +168,7 @@ luna backup restore /tmp/backups vm2 --register";
     let disk = host.path("/srv/vms/vm2.raw");
     let restored = records(&disk)?;
     host.sh("virsh start vm2")?.ok("starting the restored guest")?;
-    wait_until("records of the restored guest", Duration::from_secs(60), || has(&disk, restored.last + 3))?;
+    wait_until("records of the restored guest", Duration::from_mins(1), || has(&disk, restored.last + 3))?;
     ensure!(records(&disk)?.boots == restored.boots + 1, "the guest has not booted from its restored disk");
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `luna fsck -n` on a volume that three hosts are changing must find all damage, and nothing else.
 
 use anyhow::{Context, anyhow, ensure};
-use luna_tests::{Cluster, Result, Setup};
+use luna_tests::{Cluster, Result, Setup, wreck};
 use std::{
     fs, io,
     path::Path,
@@ -72,7 +72,7 @@ fn a_check_of_a_mounted_volume_finds_what_is_wrong_and_nothing_else() -> Result 
     for n in 0..3 {
         c.umount(n)?;
     }
-    c.luna(&["wreck", &c.lun(), "U03", "--yes"])?.ok("wreck")?;
+    wreck(&c.lun(), "U03")?;
     for n in 0..3 {
         c.mount(n)?;
     }

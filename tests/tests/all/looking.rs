@@ -54,8 +54,6 @@ const LOOKS: &[(&str, Outcome)] = &[
     ("replica list VOLUME/replica", Skips),
     ("replica prune VOLUME/replica --before yesterday --dry-run", Skips),
     ("replica test VOLUME/replica --into VOLUME/test --dry-run", Skips),
-    ("restore VOLUME/replica --all --dry-run", Skips),
-    ("restore VOLUME/replica --all --list", Skips),
     ("rollback IMAGE night --dry-run", Skips),
     ("setup LUN VOLUME -o on_evict=/bin/true --dry-run", Ends),
     ("snapshot IMAGE --name other --dry-run", Skips),
@@ -72,7 +70,7 @@ const LOOKS: &[(&str, Outcome)] = &[
     ("vm rollback VOLUME 100 --dry-run", Skips),
     ("volume remove VOLUME 0 --dry-run", Ends),
     ("volume status VOLUME", Ends),
-    ("web VOLUME --listen 127.0.0.1:0 --scan-pause 1s", Stays),
+    ("web VOLUME --listen 127.0.0.1:0 --token-file SHARE/web-token --scan-pause 1s", Stays),
 ];
 
 /// The commands that always change something, copy data, or use no mount.

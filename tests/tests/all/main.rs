@@ -1,5 +1,6 @@
 //! All tests with real processes in one program: it links once. Each module has its own subject; `test(/^fencing::/)` selects one.
 
+mod admission;
 mod aging;
 mod array_copies;
 mod attach;
@@ -75,9 +76,11 @@ mod netns;
 mod no_answer;
 mod nvme;
 mod old_kernel;
+mod older_releases;
 mod on_evict;
 mod operations;
 mod outages;
+mod overwriting;
 mod overwritten;
 mod package;
 mod posix_cases;
@@ -99,6 +102,7 @@ mod replication_ssh;
 mod restart;
 mod resume;
 mod rollback_users;
+mod safe_copies;
 mod san;
 mod scheduling;
 mod setup;
@@ -120,6 +124,7 @@ mod systemd;
 mod targets;
 mod tidy;
 mod undelete;
+mod unfenced_servers;
 mod unlinked_open;
 mod upgrade;
 mod versions;

@@ -1,7 +1,7 @@
 //! The memory of the daemon and of fsck follows what they have to hold.
 
 use anyhow::{Context, ensure};
-use luna_tests::{Cluster, Result, Setup, luna_bin, run, wait_until};
+use luna_tests::{Cluster, Result, Setup, luna_bin, run, wait_until, wreck};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
@@ -34,7 +34,7 @@ fn the_daemon_returns_freed_memory_and_keeps_the_rest_locked() -> Result {
     ensure!(peak > at_start + 24 * MIB, "the load has raised the memory only from {at_start} to {peak} bytes");
     drop(files);
     let goal = at_start + (peak - at_start) / 2;
-    wait_until("the daemon returns its memory", Duration::from_secs(60), || anonymous().is_ok_and(|bytes| bytes < goal))
+    wait_until("the daemon returns its memory", Duration::from_mins(1), || anonymous().is_ok_and(|bytes| bytes < goal))
         .with_context(|| format!("{at_start} bytes at the start, {peak} at the peak, {:?} now", anonymous()))?;
     ensure!(proc_bytes(pid, "smaps_rollup", "AnonHugePages:")? <= 4 * MIB, "the heap has huge pages");
     let maps = fs::read_to_string(format!("/proc/{pid}/smaps"))?;
@@ -49,7 +49,7 @@ fn fsck_needs_little_memory_for_free_and_preallocated_space() -> Result {
     let image = File::create(c.path(0, "thick.raw"))?;
     rustix::fs::fallocate(image, rustix::fs::FallocateFlags::empty(), 0, 100 << 30)?;
     c.umount_all()?;
-    c.luna(&["wreck", &c.lun(), "G02", "--yes"])?.ok("wreck")?;
+    wreck(&c.lun(), "G02")?;
     for (mode, status) in [("-n", "4"), ("-y", "1")] {
         // getrusage(2) would include the children of other tests in this process.
         let measure = "import resource, subprocess, sys; assert subprocess.call(sys.argv[2:], stdout=sys.stderr) == int(sys.argv[1]); \

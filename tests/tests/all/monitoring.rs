@@ -111,7 +111,9 @@ fn two_hosts_that_write_one_disk_are_reported() -> Result {
                 c.status(0)?["problems"]
             );
             scope.spawn(|| write_until(&c.path(1, "vms/a.raw"), &stop));
-            wait_until("both hosts report it", Duration::from_secs(60), || states(&c).is_ok_and(|s| s == ["DEGRADED", "DEGRADED"]))?;
+            wait_until("both hosts report it", Duration::from_mins(1), || states(&c).is_ok_and(|s| s == ["DEGRADED", "DEGRADED"]))?;
+            let problems = c.luna(&["status", &dirs[0]])?.out;
+            ensure!(problems.contains(&format!("power off the VM on {},", c.hosts[1].name)), "{problems}");
             ensure!(!one.is_finished(), "the first writer has failed");
             Ok(())
         })();
@@ -140,7 +142,7 @@ fn the_events_tell_of_a_failed_host() -> Result {
         let all = events["events"].as_array().into_iter().flatten();
         Ok(all.filter(|e| e["host"] == failed).map(|e| e["kind"].as_str().unwrap_or_default().to_owned()).collect())
     };
-    wait_until("the host is recovered", Duration::from_secs(60), || kinds(&dir).is_ok_and(|k| k.last().is_some_and(|k| k == "recovered")))?;
+    wait_until("the host is recovered", Duration::from_mins(1), || kinds(&dir).is_ok_and(|k| k.last().is_some_and(|k| k == "recovered")))?;
     ensure!(kinds(&dir)? == ["joined", "evicted", "fenced", "recovered"], "{:?}", kinds(&dir)?);
     let text = luna(&["events", &dir])?.ok("events")?.out;
     let last = text.lines().last().unwrap_or_default();
@@ -215,7 +217,7 @@ fn an_outage_is_counted_down_whenever_it_begins() -> Result {
 /// The command of `luna-metrics.service`, as systemd would run it for this directory.
 fn metrics_job(dir: &Path) -> Result<Output> {
     let unit = fs::read_to_string(root().join("integrations/systemd/luna-metrics.service"))?;
-    let start = unit.lines().find_map(|l| l.strip_prefix("ExecStart=/bin/sh -c '")?.strip_suffix('\'')).context("a command")?;
+    let start = unit.lines().find_map(|l| l.strip_circumfix("ExecStart=/bin/sh -c '", '\'')).context("a command")?;
     let script = start.replace("@SBIN@/luna", &luna_bin().display().to_string()).replace("$$", "$");
     run("env", &[&format!("DIR={}", dir.display()), "sh", "-c", &script])
 }
@@ -270,7 +272,7 @@ fn a_rollback_and_a_full_volume_are_told() -> Result {
     fs::write(&disk, vec![1; DISK as usize])?;
     let shown = disk.display().to_string();
     luna(&["snapshot", &shown, "--name", "before"])?.ok("snapshot")?;
-    luna(&["rollback", &shown, "before"])?.ok("rollback")?;
+    luna(&["rollback", &shown, "before", "--discard"])?.ok("rollback")?;
     let all = File::create(c.path(0, "all"))?;
     // a request that is larger than the free space allocates nothing
     let mut chunks = (0..8 << 10).map(|n| rustix::fs::fallocate(&all, rustix::fs::FallocateFlags::KEEP_SIZE, n << 20, 1 << 20));
@@ -281,7 +283,7 @@ fn a_rollback_and_a_full_volume_are_told() -> Result {
     let free = || rustix::fs::statvfs(&c.hosts[1].dir).map_or(u64::MAX, |v| v.f_bfree * v.f_frsize);
     wait_until("the other host sees the full volume", Duration::from_secs(12), || free() < 64 << 20)?;
     let dir = c.hosts[1].dir.display().to_string();
-    let told = || luna(&["events", &dir]).map_or(String::new(), |out| out.out);
+    let told = || luna(&["events", &dir]).map_or_default(|out| out.out);
     wait_until("the volume is called full", Duration::from_secs(30), || told().contains("the volume is full"))?;
     ensure!(told().contains("host-a rolled back web.raw to web.raw@before") && !told().contains("setting"), "{}", told());
     drop(all);
@@ -302,7 +304,7 @@ fn snapshots_are_listed_with_their_image_time_and_space() -> Result {
     let image = File::options().write(true).open(c.path(0, "vms/web.raw"))?;
     // A snapshot inherits the modification time of its image, which must not be reported as the time it was taken.
     image.sync_all()?;
-    image.set_modified(UNIX_EPOCH + Duration::from_secs(86_400))?;
+    image.set_modified(UNIX_EPOCH + Duration::from_hours(24))?;
     let start_ms = now_ms()?;
     snapshot("vms/web.raw", "old")?;
     image.write_all_at(&vec![2; OVERWRITTEN], 0)?;
@@ -450,7 +452,7 @@ fn a_host_failure_stays_in_the_history_when_the_log_wraps() -> Result {
     let events = || Ok::<_, anyhow::Error>(json(&["events", &dir, "--json", "-n", "2000"])?["events"].take());
     let find = |events: &Value, kind: &str| events.as_array().into_iter().flatten().find(|event| event["kind"] == kind).cloned();
     c.kill(1)?;
-    wait_until("the host is recovered", Duration::from_secs(60), || events().is_ok_and(|all| find(&all, "recovered").is_some()))?;
+    wait_until("the host is recovered", Duration::from_mins(1), || events().is_ok_and(|all| find(&all, "recovered").is_some()))?;
     let original = find(&events()?, "evicted").context("the eviction")?;
     for n in 0..1100 {
         luna(&["tune", &dir, &format!("failover={}s", 100 + n)])?.ok("tune")?;

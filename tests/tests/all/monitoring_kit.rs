@@ -1,19 +1,19 @@
 //! What the tests of the status and the metrics share: a replication set to report on, and a scraper.
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use luna_tests::ha::write_fixed_file;
 use luna_tests::{Cluster, Result, luna_bin, wait_until};
-use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// How long a test waits for a state. It is only reached if the test fails.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 pub(crate) const SET: &str = "replica/web";
 /// A link that fails with a message that would clear a terminal, end a label and overwrite its line.
 const BROKEN_LINK: &str = r#"printf 'no "route"\033[2J\rluna_health 9\n' >&2; exit 255"#;
@@ -36,19 +36,32 @@ pub(crate) fn send_command(source: &Cluster, via: &str, to: &Path) -> Command {
     command
 }
 
-/// Runs an hourly service until the set has a value for `key`, and stops it.
-pub(crate) fn send_until(source: &Cluster, via: &str, to: &Path, key: &str) -> Result {
+/// Sends a recovery point, and marks the set on both sites as an hourly one. No policy continues it, as after `luna send --every` of 0.7.0.
+pub(crate) fn add_hourly_set(source: &Cluster, target: &Cluster) -> Result {
     fs::write(source.path(0, "web.raw"), [1; 4096])?;
-    let mut service = send_command(source, via, to).args(["--every", "1h"]).spawn()?;
-    let reached = status_when(source, 0, key, |replication| !replication["sets"][0][key].is_null());
-    kill_process(Pid::from_child(&service), Signal::TERM)?;
-    service.wait()?;
-    reached.map(drop)
+    let status = send_command(source, &format!("{} receive", luna_bin().display()), &target.path(0, SET)).status()?;
+    ensure!(status.success(), "luna send has ended with {status}");
+    for site in [source, target] {
+        let path = site.path(0, SET).join("status.json");
+        let mut status: Value = serde_json::from_slice(&fs::read(&path)?)?;
+        status["interval_seconds"] = json!(3600);
+        fs::write(path, status.to_string())?;
+    }
+    Ok(())
 }
 
 /// Gives the volume a scheduled set whose first copy has failed. That needs no second site, and produces every metric of replication.
 pub(crate) fn add_failing_set(cluster: &Cluster) -> Result {
-    send_until(cluster, BROKEN_LINK, Path::new("/srv/vms/replica/web"), "error")
+    const TARGET: &str = "/srv/vms/replica/web";
+    fs::write(cluster.path(0, "web.raw"), [1; 4096])?;
+    let output = send_command(cluster, BROKEN_LINK, Path::new(TARGET)).arg("--json").stdout(Stdio::piped()).output()?;
+    let failure: Value = serde_json::from_slice(&output.stdout).context("luna send has printed no failure")?;
+    // A single run does not record a failed first copy, and a policy would add problems of its own.
+    let status = json!({ "peer": TARGET, "interval_seconds": 3600, "error": failure["error"] });
+    fs::write(cluster.path(0, SET).join("status.json"), status.to_string())?;
+    fs::create_dir_all(cluster.path(0, ".luna-replication"))?;
+    symlink(format!("../{SET}"), cluster.path(0, ".luna-replication/web"))?;
+    status_when(cluster, 0, "the error", |replication| replication["sets"][0]["error"].is_string()).map(drop)
 }
 
 /// Adds a VM with a policy and a schedule of its own, so that all metrics of the protection appear.

@@ -1,6 +1,6 @@
 //! Replication sets in `luna status` and in the metrics, and that reading them never makes these commands or an unmount hang.
 
-use super::monitoring_kit::{SET, TIMEOUT, add_failing_set, http, send_command, send_until, status_when};
+use super::monitoring_kit::{SET, TIMEOUT, add_failing_set, add_hourly_set, http, send_command, status_when};
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Result, Setup, luna_bin, run, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
@@ -58,7 +58,7 @@ fn all_hosts_of_both_sites_show_the_lag_and_a_failover() -> Result {
     let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     replica.command(replica.mount_command(0, "a").args(["-o", &format!("metrics=127.0.0.1:{port}")]))?.ok("mount with metrics")?;
     let receive = format!("{} receive", luna_bin().display());
-    send_until(&primary, &receive, &replica.path(0, SET), "lag_seconds")?;
+    add_hourly_set(&primary, &replica)?;
 
     let hosts = [(&primary, 0, "primary"), (&primary, 1, "primary"), (&replica, 0, "replica")];
     for (cluster, host, role) in hosts {
@@ -76,7 +76,8 @@ fn all_hosts_of_both_sites_show_the_lag_and_a_failover() -> Result {
     for (cluster, host, _) in hosts {
         let status = status_with_health(cluster, host, "late")?;
         ensure!(status["health"] == "DEGRADED" && has_problem(&status, "replication-late"), "{status}");
-        output_with(&["DEGRADED: ", "lag 5 h (late)", "\ndo        check that 'luna send'"], || status_text(cluster, host, &[]))?;
+        ensure!(status["problems"].to_string().contains("'luna protect --replicate'; the replicas continue"), "{status}");
+        output_with(&["DEGRADED: ", "lag 5 h (late)", "\ndo        check that luna-protect"], || status_text(cluster, host, &[]))?;
         output_with(&late, || status_text(cluster, host, &["--metrics"]))?;
     }
     output_with(&late, || http(port, "/metrics"))?;
@@ -84,7 +85,7 @@ fn all_hosts_of_both_sites_show_the_lag_and_a_failover() -> Result {
     let skipped = run("env", &["LUNA_STATUS_NO_REPLICATION=1", &text_of(&luna_bin()), "status", "--json", &dir])?.ok("status")?;
     ensure!(!skipped.out.contains("replication"), "{skipped:?}");
 
-    replica.luna(&["restore", &text_of(&replica.path(0, SET))])?.ok("restore")?;
+    replica.luna(&["replica", "failover", &text_of(&replica.path(0, SET))])?.ok("the failover")?;
     ensure!(send_command(&primary, &receive, &replica.path(0, SET)).status()?.code() == Some(3), "the old primary site has sent");
     let status = status_with_health(&primary, 1, "superseded")?;
     ensure!(status["health"] == "DEGRADED" && has_problem(&status, "replication-superseded"), "{status}");
@@ -98,6 +99,38 @@ fn all_hosts_of_both_sites_show_the_lag_and_a_failover() -> Result {
     status_when(&primary, 1, "the end of the set", Value::is_null)?;
     primary.finish()?;
     replica.finish()
+}
+
+#[test]
+fn a_leftover_send_unit_is_reported_by_the_packages_and_by_status() -> Result {
+    const CONFIGURE: &str = "mkdir /etc/luna; echo IMAGES=/srv/vms/images/100 >/etc/luna/send-100.conf";
+    const ENABLE: &str = "mkdir -p $wants; ln -s /usr/lib/systemd/system/luna-send@.service $wants/luna-send@100.service";
+    let cluster = site("lag-unit", 1)?;
+    // The commands see an empty /etc.
+    let run_after = |preparation: &str, arguments: &[&str]| {
+        let script = format!("mount -t tmpfs none /etc; wants=/etc/systemd/system/multi-user.target.wants; {preparation}; exec \"$@\"");
+        run("unshare", &[&["--mount", "--propagation", "private", "sh", "-ec", &script, "sh", &text_of(&luna_bin())], arguments].concat())
+    };
+    let dir = text_of(&cluster.hosts[0].dir);
+    let both = format!("{CONFIGURE}; {ENABLE}");
+    for (preparation, is_warned, is_problem) in
+        [("true", false, false), (CONFIGURE, true, false), (ENABLE, true, true), (&both, true, true)]
+    {
+        let check = run_after(preparation, &["check-upgrade"])?;
+        ensure!(check.err.contains("luna-send@100") == is_warned && (check.code == 1 || !is_warned), "{preparation}: {check:?}");
+        let status: Value = serde_json::from_str(&run_after(preparation, &["status", &dir, "--json"])?.out)?;
+        ensure!(has_problem(&status, "start-refused") == is_problem, "{preparation}: {status}");
+    }
+    for arguments in [&["check-upgrade"][..], &["status", &dir, "--json"]] {
+        let output = run_after(&both, arguments)?;
+        let said = output.out + &output.err;
+        for text in
+            ["no longer replicates /srv/vms/images/100", "luna protect DIR --replicate", "the replicas continue", "/etc/luna/send-100.conf"]
+        {
+            ensure!(said.contains(text), "'{text}' is missing: {said}");
+        }
+    }
+    cluster.finish()
 }
 
 #[test]
@@ -180,7 +213,7 @@ fn a_reader_that_waits_for_a_hung_host_is_killed() -> Result {
 fn a_thousand_sets_are_reported_with_the_late_one_first() -> Result {
     let primary = site("lag-many", 2)?;
     let replica = site("lag-many-b", 1)?;
-    send_until(&primary, &format!("{} receive", luna_bin().display()), &replica.path(0, SET), "lag_seconds")?;
+    add_hourly_set(&primary, &replica)?;
     for n in 1..1000 {
         let name = format!("replica/vm{n}");
         fs::create_dir(primary.path(0, &name))?;

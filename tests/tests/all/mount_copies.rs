@@ -76,7 +76,7 @@ fn a_bind_mount_neither_defeats_force_nor_hides_a_dead_daemon() -> Result {
     c.mount(0)?;
     tool("mount", &["--bind", &dir, &bound])?;
     c.signal(0, rustix::process::Signal::KILL)?;
-    luna_tests::wait_until("the daemon is dead", std::time::Duration::from_secs(60), || c.ask_status(0).is_err())?;
+    luna_tests::wait_until("the daemon is dead", std::time::Duration::from_mins(1), || c.ask_status(0).is_err())?;
     let dead = c.luna(&["umount", &dir])?;
     tool("umount", &["-i", "-l", &bound])?;
     ensure!(dead.code == 3 && dead.err.contains("could not leave the cluster"), "{}", dead.err);
@@ -124,7 +124,7 @@ fn a_mount_waits_for_its_predecessor_to_leave() -> Result {
     cable.cut();
     tool("umount", &["-i", "-c", &dir])?;
     let is_gone = || !fs::metadata(&socket).and_then(|meta| meta.modified()).is_ok_and(|time| time == old_socket);
-    wait_until("the daemon notices the unmount", Duration::from_secs(60), is_gone)?;
+    wait_until("the daemon notices the unmount", Duration::from_mins(1), is_gone)?;
     c.signal(n, Signal::STOP)?;
     cable.heal();
     let mut mount = c.mount_command(n, &c.hosts[n].name).stderr(Stdio::piped()).spawn()?;

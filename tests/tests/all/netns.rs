@@ -162,7 +162,7 @@ fn a_new_daemon_is_heard_after_a_long_time_without_a_network() -> Result {
         (0..700).try_for_each(|round| fs::write(cluster.path(round % 2, "file"), round.to_string()))?;
         std::thread::scope(|scope| {
             let restart = scope.spawn(|| crate::restart::kit::restart_with(&cluster, writer));
-            wait_until("the new daemon is heard", Duration::from_secs(60), || restart.is_finished())?;
+            wait_until("the new daemon is heard", Duration::from_mins(1), || restart.is_finished())?;
             restart.join().expect("no panic")?.ok("restart")
         })?;
         fs::write(cluster.path(1, "file"), "after")?;
@@ -227,7 +227,7 @@ fn one_address_that_refuses_evicts_no_host_but_a_crash_does() -> Result {
     // The address of the bridge leads to host 0 itself, which accepts the connection.
     connected(&c, 2)?;
     c.kill(1)?;
-    wait_until("the host is recovered", Duration::from_secs(60), || c.members(0) == Some(1))?;
+    wait_until("the host is recovered", Duration::from_mins(1), || c.members(0) == Some(1))?;
     let events = c.luna(&["events", &c.hosts[0].dir.to_string_lossy()])?.out;
     ensure!(events.contains("connection refused"), "{events}");
     c.finish()
@@ -270,6 +270,6 @@ fn wait_for_addresses(cluster: &Cluster, hosts: usize, prefix: &str) -> Result {
         let is_new = |member: &&serde_json::Value| member["slot"] != status["slot"] && member["addr"].to_string().contains(prefix);
         status["members"].as_array().is_some_and(|members| members.iter().filter(is_new).count() == hosts - 1)
     };
-    wait_until("the new addresses are known", Duration::from_secs(60), || (0..hosts).all(knows_addresses))?;
+    wait_until("the new addresses are known", Duration::from_mins(1), || (0..hosts).all(knows_addresses))?;
     Ok(())
 }

@@ -204,6 +204,7 @@ fn with_backup(name: &str) -> Result<(Cluster, String, String)> {
     let (cluster, dir) = one_host(name)?;
     let repository = cluster.dir.join("repository").display().to_string();
     fs::create_dir(&repository)?;
+    cluster.luna(&["backup", "init", &repository])?.ok("backup init")?;
     fs::create_dir(cluster.path(0, "web"))?;
     File::create(cluster.path(0, IMAGE))?.set_len(16 << 20)?;
     cluster.luna(&["backup", "run", &format!("{dir}/web"), "--to", &repository])?.ok("backup")?;

@@ -39,15 +39,15 @@ impl Site {
         tool(&luna_bin().to_string_lossy(), &["mkfs", &lun.to_string_lossy(), "--slots", "4", "--yes"])?;
         let mut serve = Command::new("nsenter");
         serve.arg(format!("--net=/run/netns/{}", net.namespaces[HOSTS])).arg(luna_bin()).arg("serve").arg(&lun);
-        let server = serve.args(["--listen", "10.77.0.4:10809", "--export", "lun"]).spawn()?;
+        let server = serve.args(["--listen", "10.77.0.4:10809", "--allow", "10.77.0.0/24", "--export", "lun"]).spawn()?;
         let is_listening =
             || fs::read_to_string(format!("/proc/{}/net/tcp", server.id())).is_ok_and(|sockets| sockets.contains("4D0A:2A39"));
-        wait_until("the server listens", Duration::from_secs(60), is_listening)?;
+        wait_until("the server listens", Duration::from_mins(1), is_listening)?;
         let devices = vec!["nbd://10.77.0.4/lun".to_owned(); HOSTS];
         let cluster =
             Cluster::with(name, Setup { devices, namespaces: net.namespaces.clone(), listen: "10.77.0.{}:7700", ..Setup::default() })?;
         let is_connected = |host| cluster.ask_status(host).is_ok_and(|status| status.members.iter().all(|m| m.link_down_ms == Some(0)));
-        wait_until("the hosts are connected", Duration::from_secs(60), || (0..HOSTS).all(is_connected))?;
+        wait_until("the hosts are connected", Duration::from_mins(1), || (0..HOSTS).all(is_connected))?;
         Ok(Self { cluster, server, net, storage })
     }
 
@@ -220,7 +220,6 @@ fn a_queued_snapshot_schedule_does_not_count() -> Result {
     site.finish(None)
 }
 
-/// Release 0.4.0 opens these files just like this.
 #[test]
 fn a_standby_does_not_count_whatever_its_process_is_called() -> Result {
     let site = Site::new("out-standby")?;
@@ -296,30 +295,8 @@ fn a_guest_allocates_elsewhere_instead_of_waiting_for_the_group_of_a_silent_host
     ensure!(site.cluster.members_in(0, "member") == HOSTS, "the silent host was evicted");
     (0..8).try_for_each(|chunk| expect(&image, chunk * CHUNK_BYTES as u64, CHUNK_BYTES, chunk, "the image"))?;
     drop(image);
-    wait_until("the host is back", Duration::from_secs(60), || site.cluster.is_in(2, "member"))?;
+    wait_until("the host is back", Duration::from_mins(1), || site.cluster.is_in(2, "member"))?;
     site.finish(None)
-}
-
-#[test]
-#[ignore = "needs a build of the release with feature level 7: make test-release"]
-fn status_says_when_an_earlier_release_would_evict_this_host_sooner() -> Result {
-    let Some(previous) = crate::upgrade::level_7_release() else { return Ok(()) };
-    let mut cluster = Cluster::without_volume("out-old", Setup::default())?;
-    crate::upgrade::create_volume_with(&previous, &mut cluster, 2)?;
-    for (host, program) in [luna_bin(), previous].into_iter().enumerate() {
-        cluster.mount_by(host, &program)?;
-    }
-    let outage = cluster.status(0)?["outage"].take();
-    ensure!(outage["unneeded_ms"] == 2000 && outage["limited_by"] == "a host that runs an earlier version", "{outage}");
-    // The earlier release gets the failover time from this one.
-    fs::write(cluster.path(1, "file"), "before")?;
-    sleep(Duration::from_secs(2));
-    cluster.signal(1, Signal::STOP)?;
-    sleep(Duration::from_secs(16));
-    cluster.signal(1, Signal::CONT)?;
-    fs::write(cluster.path(1, "file"), "after")?;
-    ensure!(fs::read_to_string(cluster.path(0, "file"))? == "after");
-    cluster.finish()
 }
 
 #[test]
@@ -344,7 +321,7 @@ fn a_guest_counts_if_a_host_without_power_has_all_the_free_groups() -> Result {
     filler.set_len(0)?;
     filler.sync_all()?;
     drop(filler);
-    wait_until("the space is free", Duration::from_secs(120), || free_bytes() > filled_bytes)?;
+    wait_until("the space is free", Duration::from_mins(2), || free_bytes() > filled_bytes)?;
     // The other hosts learn of the free groups in this time.
     sleep(Duration::from_secs(8));
     site.cut_power(2)?;

@@ -1,6 +1,6 @@
 //! Accidents: other programs see that a LUN is in use, and `luna fsck` brings a volume back after they have overwritten it anyway.
 
-use crate::upgrade::{level_4_release, previous_release};
+use crate::upgrade::previous_release;
 use anyhow::ensure;
 use luna_tests::{Cluster, Output, Result, Setup, io, luna_bin, run, tool, wait_until};
 use std::fs::{self, File};
@@ -111,7 +111,7 @@ fn images_come_back_after_both_ends_are_overwritten() -> Result {
 #[test]
 #[ignore = "the long form of a test in CI: make test-release"]
 fn the_drill_succeeds_for_all_releases_sizes_and_states() -> Result {
-    for luna in level_4_release().into_iter().chain(previous_release()).chain([luna_bin()]) {
+    for luna in previous_release().into_iter().chain([luna_bin()]) {
         for (bytes, slots) in [(2 * GIB, 2), (2 * GIB, 4), (1024 * GIB, 16)] {
             [false, true].into_iter().try_for_each(|has_crashed| drill(&luna, bytes, slots, has_crashed))?;
         }
@@ -259,33 +259,6 @@ fn a_wiped_or_reused_lun_is_not_taken_back_unasked() -> Result {
 }
 
 #[test]
-#[ignore = "needs a build of the release with feature level 4: make test-release"]
-fn a_mount_protects_a_volume_that_an_older_release_is_using() -> Result {
-    let Some(previous) = level_4_release() else { return Ok(()) };
-    let cluster = volume_by(&previous, "protected", GIB, 2)?;
-    let lun = cluster.lun();
-    cluster.mount_by(0, &previous)?;
-    ensure!(cluster.luna(&["doctor", &lun])?.out.contains("no protective MBR"), "doctor does not report the missing MBR");
-    cluster.mount(1)?;
-    wait_until("the protective MBR", Duration::from_secs(60), || has_mbr(&cluster.lun_file()).unwrap_or(false))?;
-    ensure!(!cluster.luna(&["doctor", &lun])?.out.contains("signature"), "doctor still reports the MBR");
-    cluster.luna(&["tune", &cluster.hosts[1].dir.display().to_string(), "label=renamed"])?.ok("luna tune")?;
-    cluster.umount_all()?;
-    // The older release allocates in a group whose header has a copy, and must neither lose nor report it.
-    (0..2).try_for_each(|host| cluster.mount_by(host, &previous))?;
-    write_image(&cluster.path(1, "disk"), 1)?;
-    cluster.umount_all()?;
-    expect(run(&previous.display().to_string(), &["fsck", "-y", &lun])?, 0, "clean")?;
-
-    overwrite_both_ends(&cluster.lun_file(), 7 * MIB)?;
-    expect(cluster.luna(&["fsck", "-y", &lun])?, 1, "restored from the copy in a group header")?;
-    expect(cluster.luna(&["udev", &cluster.lun_file().display().to_string()])?, 0, "ID_FS_LABEL=renamed")?;
-    cluster.mount_by(0, &previous)?;
-    expect_image(&cluster.path(0, "disk"), 1)?;
-    cluster.finish()
-}
-
-#[test]
 fn each_lun_of_a_volume_is_protected_and_can_be_recovered() -> Result {
     let cluster = volume_by(&luna_bin(), "several", GIB, 2)?;
     let dir = cluster.hosts[0].dir.display().to_string();
@@ -313,7 +286,7 @@ fn each_lun_of_a_volume_is_protected_and_can_be_recovered() -> Result {
 
     cluster.mount(0)?;
     cluster.luna(&["volume", "remove", &dir, &luns[1]])?.ok("luna volume remove")?;
-    wait_until("the end of the protective MBR", Duration::from_secs(60), || has_mbr(&files[1]).is_ok_and(|has_one| !has_one))?;
+    wait_until("the end of the protective MBR", Duration::from_mins(1), || has_mbr(&files[1]).is_ok_and(|has_one| !has_one))?;
 
     // The volume is on one LUN again, but keeps its map, which lies beyond the first MiB.
     cluster.umount(0)?;

@@ -60,7 +60,7 @@ fn a_quota_holds_on_all_hosts_and_after_one_has_failed() -> Result {
         fs::remove_file(c.path(0, format!("tenant/disk{n}")))?;
     }
     // the space is free when no host has a disk open any more, and that is known when the failed host was recovered
-    let end = Instant::now() + Duration::from_secs(60);
+    let end = Instant::now() + Duration::from_mins(1);
     loop {
         let free = fill(&c.path(1, "tenant/again"), 1000)?;
         if free >= 165 {

@@ -39,7 +39,7 @@ fn run(pages: &[Page], prepare: &str, mount: &str, check: &str) -> Result {
 }
 
 /// Commands that mount a new volume on both hosts.
-const MOUNT: &str = "[ $(hostname) != hosta ] || luna mkfs --label vms /dev/mapper/mpatha
+const MOUNT: &str = "[ $(hostname) != hosta ] || luna mkfs -f --label vms /dev/mapper/mpatha
 mkdir -p /srv/vms
 luna mount /dev/mapper/mpatha /srv/vms";
 
@@ -54,7 +54,7 @@ fn cloudstack() -> Result {
 fn opennebula() -> Result {
     let prepare = "echo oneadmin:x:9869:9869::/var/lib/one:/bin/bash >>/etc/passwd
 echo oneadmin:x:9869: >>/etc/group
-[ $(hostname) != hosta ] || luna mkfs --label vms /dev/mapper/mpatha";
+[ $(hostname) != hosta ] || luna mkfs -f --label vms /dev/mapper/mpatha";
     let guide = Page { path: "docs/use/opennebula.md", sections: &["Prepare the hosts"] };
     let platform = Page { path: "tests/recipes/opennebula.md", sections: &["What OpenNebula does with the files"] };
     run(&[guide, platform], prepare, "/var/lib/one/datastores", "")

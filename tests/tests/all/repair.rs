@@ -1,8 +1,9 @@
-//! `luna fsck -y` and `luna wreck` as an administrator uses them: damage is found and repaired, and everything else is unchanged.
+//! `luna fsck -y` as an administrator uses it: damage is found and repaired, and everything else is unchanged.
 
+use crate::write_errors::lost_write_problems;
 use anyhow::ensure;
 use luna_format::{Block, superblock};
-use luna_tests::{Cluster, Output, Result, Setup, luna_bin, run, wait_until};
+use luna_tests::{Cluster, Output, Result, Setup, luna_bin, run, wait_until, wreck};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs::{self, File},
@@ -52,6 +53,19 @@ fn content(dir: &Path) -> Result<Vec<String>> {
     Ok(out.out.lines().filter(|l| !l.starts_with(". ") && !l.starts_with("./many d")).map(str::to_owned).collect())
 }
 
+/// Accepts each file that the status names as damaged, until it names none. Returns their number.
+fn remove_marks(c: &Cluster) -> Result<usize> {
+    let mut count = 0;
+    wait_until("no file is damaged", Duration::from_mins(1), || {
+        let Ok(problems) = lost_write_problems(c, 0) else { return false };
+        for path in problems.iter().filter_map(|why| why.split_once(" is incomplete")).map(|(path, _)| path.trim_matches('\'')) {
+            count += usize::from(File::open(path).is_err() && rustix::fs::removexattr(path, "user.luna.lost_writes").is_ok());
+        }
+        problems.is_empty()
+    })?;
+    Ok(count)
+}
+
 #[test]
 fn damage_is_found_repaired_and_gone() -> Result {
     let c = filled("repair")?;
@@ -72,8 +86,7 @@ fn damage_is_found_repaired_and_gone() -> Result {
         ("V01", 0, 0),
         ("V04", 0, 0),
     ] {
-        let out = c.luna(&["wreck", &c.lun(), code, "--yes"])?.ok("wreck")?;
-        ensure!(out.out.starts_with(code), "wreck must name the damage: {}", out.out);
+        wreck(&c.lun(), code)?;
         let found = fsck(&c, "-n")?;
         ensure!(
             found.code == 4 && found.out.contains(&format!("{code} ")),
@@ -91,6 +104,9 @@ fn damage_is_found_repaired_and_gone() -> Result {
         let clean = fsck(&c, "-n")?;
         ensure!(clean.code == 0, "{code}: -n afterwards: {}{}", clean.out, clean.err);
         c.mount(0)?;
+        let marked = remove_marks(&c)?;
+        ensure!(code != "U01" || marked >= 2, "{marked} owners of a block are marked");
+        ensure!(differ > 0 || marked == 0, "{code}: {marked} files are marked");
         let after = content(&c.hosts[0].dir)?;
         c.umount(0)?;
         let changed = before.iter().filter(|l| !after.contains(l)).count();
@@ -112,8 +128,6 @@ fn repair_and_mount_exclude_each_other() -> Result {
         // At boot, a volume that other hosts use is not an error. An explicit repair is refused.
         ensure!(out.code == if how == "-y" { 8 } else { 0 }, "{how} on a mounted volume: {} {}{}", out.code, out.out, out.err);
     }
-    let out = c.luna(&["wreck", &c.lun(), "G02", "--yes"])?;
-    ensure!(out.code == 1 && out.err.contains("mounted"), "wreck on a mounted volume: {}", out.err);
     // The host is killed. The repair waits until its lease has expired, replays its journal, and removes it from the cluster.
     let mut words = File::create(c.path(0, "last words"))?;
     words.write_all(b"x")?;
@@ -172,14 +186,14 @@ fn signal(child: &Child, signal: Signal) -> Result {
 fn only_one_of_several_repairs_runs() -> Result {
     let c = filled("several")?;
     // All hosts boot at the same time: one repairs the volume, the others wait.
-    c.luna(&["wreck", &c.lun(), "S01", "--yes"])?.ok("wreck")?;
+    wreck(&c.lun(), "S01")?;
     let all = (0..4).map(|_| start_repair(&c, "-p")).collect::<Result<Vec<_>>>()?;
     let all = all.into_iter().map(ended).collect::<Result<Vec<_>>>()?;
     ensure!(all.iter().all(|(code, _)| *code <= 1), "-p on four hosts: {all:?}");
     ensure!(all.iter().filter(|(code, _)| *code == 1).count() == 1, "exactly one must repair: {all:?}");
     ensure!(all.iter().any(|(_, said)| said.contains("waiting until that is done")), "the others must print what they wait for: {all:?}");
     // Explicit repairs: one repairs the volume, the others get an error.
-    c.luna(&["wreck", &c.lun(), "U01", "--yes"])?.ok("wreck")?;
+    wreck(&c.lun(), "U01")?;
     let all = (0..3).map(|_| start_repair(&c, "-y")).collect::<Result<Vec<_>>>()?;
     let all = all.into_iter().map(ended).collect::<Result<Vec<_>>>()?;
     let repaired = |x: &&(i32, String)| x.0 == 1;

@@ -23,7 +23,7 @@ const HOST: &str = "luna-b1";
 const UNREACHABLE_HOST: &str = "luna-b2";
 const IMAGE: &str = "vm.raw";
 const IMAGE_BYTES: usize = 2 << 20;
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// The block of the page that contains `words`.
 fn documented_block(words: &str) -> Result<String> {
@@ -73,7 +73,7 @@ impl Sshd {
             command.args(["-D", "-e", "-p", &port.to_string(), "-f"]).arg(dir.join("sshd_config"));
             let mut sshd = Self { child: command.stdin(Stdio::null()).stderr(File::create(&log_path)?).spawn()?, port };
             let is_listening = || log().contains("Server listening on");
-            wait_until("the start of sshd", Duration::from_secs(60), || is_listening() || !matches!(sshd.child.try_wait(), Ok(None)))?;
+            wait_until("the start of sshd", Duration::from_mins(1), || is_listening() || !matches!(sshd.child.try_wait(), Ok(None)))?;
             if is_listening() {
                 return Ok(sshd);
             }

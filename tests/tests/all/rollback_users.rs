@@ -1,7 +1,7 @@
 //! `luna rollback` names the hosts that use an image, and `--dry-run` tells beforehand. `tests/san/cases/attach-idle.sh` has the attached images.
 
 use anyhow::ensure;
-use luna_tests::{Cluster, Output, Result, Setup};
+use luna_tests::{Cluster, Output, Result};
 use std::fs::{self, File};
 
 /// Creates `vm.raw` with the content "new", and its snapshot `old`.
@@ -45,32 +45,5 @@ fn a_dry_run_fails_only_for_users_on_other_hosts() -> Result {
     ensure!(fs::read_to_string(cluster.path(1, "vm.raw"))? == "new", "a dry run has changed the image");
     rollback(&cluster, 0, &["old"])?.ok("the rollback")?;
     ensure!(fs::read_to_string(cluster.path(1, "vm.raw"))? == "old");
-    cluster.finish()
-}
-
-#[test]
-#[ignore = "needs a build of the release with feature level 4: make test-release"]
-fn a_host_of_an_older_release_is_not_taken_for_idle() -> Result {
-    let Some(previous) = crate::upgrade::level_4_release() else { return Ok(()) };
-    let mut cluster = Cluster::with("dry-run-old", Setup { hosts: 1, is_compatible: true, ..Setup::default() })?;
-    cluster.luna(&["tune", &cluster.hosts[0].dir.display().to_string(), "level=2"])?.ok("luna tune")?;
-    let old_host = cluster.add_host()?;
-    cluster.mount_by(old_host, &previous)?;
-    image_with_snapshot(&cluster)?;
-    let dry_run = |host| rollback(&cluster, host, &["old", "--dry-run"]);
-
-    let reader = File::open(cluster.path(old_host, "vm.raw"))?;
-    let refused = dry_run(0)?;
-    ensure!(refused.code == 1 && refused.err.contains("is in use on host-b (no answer"), "{}", refused.err);
-    // Now the open lock cannot tell either.
-    let own = File::open(cluster.path(0, "vm.raw"))?;
-    let unsure = dry_run(0)?.ok("a dry run that cannot know")?;
-    ensure!(unsure.err.starts_with("no answer from host-b"), "{}", unsure.err);
-    drop((own, reader));
-
-    // The package was upgraded, but the volume was not mounted again.
-    let partial = dry_run(old_host)?.ok("a dry run with the old daemon")?;
-    ensure!(partial.err.contains("checked only in part"), "{}", partial.err);
-    ensure!(fs::read_to_string(cluster.path(0, "vm.raw"))? == "new", "a dry run has changed the image");
     cluster.finish()
 }

@@ -16,7 +16,7 @@ use std::{
 };
 
 /// A guest that takes longer tells what its programs wait for. The tests take less than half of it on a busy machine.
-const LIMIT: Duration = Duration::from_secs(840);
+const LIMIT: Duration = Duration::from_mins(14);
 
 /// A guest with a SAN.
 pub(crate) struct Guest {

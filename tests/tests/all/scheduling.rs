@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_mins(2);
 /// These threads start before the daemon raises its priority, and serve no I/O.
 const EARLY_THREADS: [&str; 2] = ["log", "signals"];
 

@@ -15,7 +15,7 @@ use std::{
 };
 
 const GIB: u64 = 1 << 30;
-const LIMIT: Duration = Duration::from_secs(300);
+const LIMIT: Duration = Duration::from_mins(5);
 
 fn small() -> Setup {
     Setup { bytes: 2 * GIB, slots: 4, time_limit: Duration::from_secs(700), ..Setup::default() }
@@ -304,7 +304,7 @@ fn the_lun_that_leaves_is_the_one_at_the_given_address() -> Result {
         let events: Value = serde_json::from_str(&c.luna(&["events", &dir, "--json"])?.ok("events")?.out)?;
         Ok(events["events"].as_array().into_iter().flatten().filter_map(|e| Some(e["kind"].as_str()?.to_owned())).collect())
     };
-    let wanted = ["joined", "lun-added", "grown", "left", "joined", "lun-leaves", "lun-left"];
+    let wanted = ["made", "joined", "lun-added", "grown", "left", "joined", "lun-leaves", "lun-left"];
     wait_until("the events tell what has happened", LIMIT, || told().is_ok_and(|told| told.len() >= wanted.len()))?;
     ensure!(told()? == wanted, "{:?}", told()?);
     drop(c.server.replace(first));
@@ -412,7 +412,7 @@ fn a_status_names_the_lun_that_is_away() -> Result {
     ensure!(out.code != 0 && out.err.contains("mounted right now by"), "mkfs on a part of a volume in use: {}", out.err);
     fs::rename(&hidden, &socket)?;
     drop(more);
-    let text = |command: &[&str]| c.luna(&[command, &[&dir]].concat()).map_or(String::new(), |out| out.out);
+    let text = |command: &[&str]| c.luna(&[command, &[&dir]].concat()).map_or_default(|out| out.out);
     let named = format!("{address} has completed no I/O");
     wait_until("the LUN is named", LIMIT, || text(&["volume", "status"]).contains(&named))?;
     let named = format!("{address} has been unreachable from this host");
@@ -506,6 +506,10 @@ fn the_new_server_is_restarted_during_a_move() -> Result {
     let mut new = lun(&c, "new", 2 * GIB, Kind::Nbdkit, "")?;
     fs::write(c.path(0, "data"), vec![7; 600 << 20])?;
     File::open(c.path(0, "data"))?.sync_all()?;
+    let dir = c.hosts[0].dir.display().to_string();
+    let refused = c.luna(&["volume", "replace", &dir, "0", &new.lun])?;
+    ensure!(refused.code == 1 && refused.err.contains("cannot fence"), "{refused:?}");
+    c.luna(&["tune", &dir, "fence=lease"])?.ok("tune")?;
     volume(&c, 0, "replace", &["--background", "0", &new.lun])?;
     for _ in 0..2 {
         wait_until("the host copies", LIMIT, || volume(&c, 0, "status", &[]).is_ok_and(|s| s["copies_here"] == true))?;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const HARMLESS: &str = "HUP USR1 USR2 PIPE ALRM VTALRM PROF IO PWR XCPU XFSZ TSTP TTIN TTOU RTMIN RTMIN+1 RTMAX";
 
 fn send(signals: &str, pid: &str) -> Result {

@@ -124,7 +124,7 @@ fn unmounted_without_a_lease(name: &str, flag: &str) -> Result {
     let dir = c.hosts[0].dir.display().to_string();
     // A forced unmount first ends the waiting program. Only then the mount point is free.
     wait_until("it is unmounted", Duration::from_secs(20), || tool("umount", &[flag, &dir]).is_ok() || !c.is_mounted(0))?;
-    wait_until("the daemon ends", Duration::from_secs(60), || !Path::new(&daemon).exists())?;
+    wait_until("the daemon ends", Duration::from_mins(1), || !Path::new(&daemon).exists())?;
     ensure!(!writer.wait()?.success(), "a write completed without a LUN");
     cable.heal();
     c.mount(0)?;
@@ -157,7 +157,7 @@ fn a_daemon_that_leaves_does_not_unmount_the_next_volume() -> Result {
     fs::write(c.path(0, "new"), "new")?;
     c.signal(0, Signal::TERM)?;
     let is_over = || !Path::new(&format!("/proc/{old}")).exists();
-    wait_until("the old daemon ends", Duration::from_secs(60), is_over)?;
+    wait_until("the old daemon ends", Duration::from_mins(1), is_over)?;
     ensure!(fs::read_to_string(c.path(0, "new"))? == "new", "the next volume was unmounted");
     c.luna(&["status", &dir])?.ok("luna status")?;
     c.luna(&["umount", &dir])?.ok("luna umount")?;
@@ -185,7 +185,7 @@ fn a_signal_to_an_old_daemon_does_not_unmount_the_next_volume() -> Result {
     std::thread::sleep(Duration::from_secs(1));
     ensure!(fs::read_to_string(c.path(0, "new"))? == "new", "the next volume was unmounted");
     tool("umount", &[&bound])?;
-    wait_until("the old daemon ends", Duration::from_secs(60), || !Path::new(&format!("/proc/{old}")).exists())?;
+    wait_until("the old daemon ends", Duration::from_mins(1), || !Path::new(&format!("/proc/{old}")).exists())?;
     ensure!(fs::read_to_string(c.path(0, "new"))? == "new", "the next volume was unmounted at the end");
     c.luna(&["umount", &dir])?.ok("luna umount")?;
     c.mount(0)?;
@@ -239,9 +239,9 @@ fn a_lun_that_comes_and_goes_stops_no_host() -> Result {
     let is = |state: &str| c.status(0).is_ok_and(|status| status["state"] == state);
     for _ in 0..4 {
         cable.cut();
-        wait_until("its lease ends", Duration::from_secs(60), || is("paused"))?;
+        wait_until("its lease ends", Duration::from_mins(1), || is("paused"))?;
         cable.heal();
-        wait_until("it has a lease again", Duration::from_secs(60), || is("member"))?;
+        wait_until("it has a lease again", Duration::from_mins(1), || is("member"))?;
         std::thread::sleep(Duration::from_secs(1));
     }
     fs::write(c.path(0, "new"), "new")?;

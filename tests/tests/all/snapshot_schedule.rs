@@ -161,7 +161,10 @@ fn a_directory_stands_for_the_images_below_it() -> Result {
     File::create(site.path("large"))?.set_len(16 << 20)?;
     fs::hard_link(site.path("large"), site.path("link"))?;
     std::os::unix::fs::symlink("large", site.path("symlink.raw"))?;
-    ensure!(count(&site.run(0, 0, "vm vm/100 --keep daily=1 --dry-run")?, "created") == 42);
+    let output = site.run_below(&[], 0, 0, "vm vm/100 --keep daily=1 --dry-run")?;
+    let report: Value = serde_json::from_str(&output.out)?;
+    ensure!(output.code == 1 && ["created", "missing"].map(|key| count(&report, key)) == [42, 1], "{output:?}");
+    fs::remove_file(site.path("symlink.raw"))?;
     ensure!(count(&site.run(0, 0, "vm --keep daily=1")?, "created") == 42);
     File::create(site.path(&format!("{}.raw", "x".repeat(240))))?;
     let output = site.run_below(&[], 1, 24, "vm --keep daily=1")?;
@@ -268,13 +271,14 @@ fn each_run_names_what_it_does_not_cover() -> Result {
     let site = Site::new("keep-missing", &["../base.raw"])?;
     tool("qemu-img", &["create", "-f", "qcow2", "-F", "raw", "-b", "../base.raw", &site.path("a.qcow2")])?;
     for host in [0, 1] {
-        let output = site.run_below(&[], host, 0, "vm --keep daily=1")?.ok("an overlay")?;
-        ensure!(output.err.contains("base.raw"), "{output:?}");
+        let output = site.run_below(&[], host, 0, "vm --keep daily=1")?;
+        ensure!(output.code == 1 && site.times("a.qcow2")?.len() == 1 && output.err.contains("base.raw"), "{output:?}");
     }
     ensure!(count(&site.run(0, 0, ". --keep daily=1")?, "missing") == 0);
     std::os::unix::fs::symlink("/elsewhere/b.raw", site.path("b.raw"))?;
     fs::write(site.path("100.conf"), "scsi1: lvm:vm-100-disk-1\n")?;
-    ensure!(count(&site.run(0, 0, ". --keep daily=1")?, "missing") == 2);
+    let output = site.run_below(&[], 0, 0, ". --keep daily=1")?;
+    ensure!(output.code == 1 && count(&serde_json::from_str(&output.out)?, "missing") == 2, "{output:?}");
     site.cluster.finish()
 }
 

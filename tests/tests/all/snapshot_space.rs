@@ -26,7 +26,7 @@ fn blocks_that_only_the_deleted_files_share_are_counted() -> Result {
     ensure!(total_mib("vm@* vm@a")? == 24 && total_mib("vm@a vm@c")? == 0 && total_mib("vm vm@*")? >= 56);
 
     // A rollback leaves a branch, and a clone still needs two thirds of the first snapshots.
-    shell("luna snapshot vm --name d; luna snapshot vm --name e; luna rollback vm b")?;
+    shell("luna snapshot vm --name d; luna snapshot vm --name e; luna rollback vm b --discard")?;
     wait_until("the previous content is deleted", Duration::from_secs(30), || total_mib("vm@*").is_ok_and(|total| total == 32))?;
     shell("write vm 0 1; luna snapshot vm --name f; luna clone vm@f copy")?;
     ensure!(total_mib("vm@*")? == 40 && shell("luna du vm@*")?.contains("frees 40."));
@@ -36,6 +36,6 @@ fn blocks_that_only_the_deleted_files_share_are_counted() -> Result {
     cluster.mount(0)?;
     let before = free_mib()?;
     shell("rm vm@*; sync .")?;
-    wait_until("40 MiB are freed", Duration::from_secs(60), || free_mib().is_ok_and(|free| free.abs_diff(before + 40) <= 2))?;
+    wait_until("40 MiB are freed", Duration::from_mins(1), || free_mib().is_ok_and(|free| free.abs_diff(before + 40) <= 2))?;
     cluster.finish()
 }

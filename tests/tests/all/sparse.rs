@@ -178,7 +178,7 @@ fn free_space_is_given_back_on_request() -> Result {
     let mut c = Cluster::without_volume("giveback", Setup { bytes: 4 * GIB, ..Setup::default() })?;
     let old = std::fs::File::options().write(true).open(c.lun_file())?;
     (0..64).try_for_each(|n| old.write_all_at(&[1; 1 << 20], 3 * GIB + (n << 20)))?;
-    c.mkfs()?;
+    c.luna(&["mkfs", &c.lun(), "--slots", "2", "--undelete", "off", "--force", "--yes"])?.ok("mkfs")?;
     for n in 0..2 {
         c.add_host()?;
         c.mount(n)?;

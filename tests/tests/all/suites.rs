@@ -55,7 +55,7 @@ fn every_ignored_test_has_a_reason_and_a_target_that_runs_it() -> Result {
     let mut count = 0;
     for source in sources()? {
         let lines: Vec<&str> = source.text.lines().map(str::trim_start).collect();
-        for pair in lines.windows(2).filter(|pair| pair[0].starts_with("#[ignore")) {
+        for pair in lines.array_windows().filter(|[attribute, _]| attribute.starts_with("#[ignore")) {
             check_ignored_test(pair[0], pair[1], &source.text).with_context(|| format!("{}: {}", source.path, pair[1]))?;
             count += 1;
         }

@@ -19,7 +19,7 @@ fn a_host_recovers_another_while_its_system_disk_stalls() -> Result {
     disk.stall()?;
     cluster.kill(0)?;
     let writer = std::thread::spawn(move || fs::write(file, "after"));
-    let has_written = wait_until("the survivor writes the file of the failed host", Duration::from_secs(60), || writer.is_finished());
+    let has_written = wait_until("the survivor writes the file of the failed host", Duration::from_mins(1), || writer.is_finished());
     disk.recover()?;
     has_written?;
     writer.join().expect("no panic")?;
@@ -47,7 +47,7 @@ fn require_relocking(disk: &mut SystemDisk, pid: i32) -> Result {
         disk.unmap_program()?;
         if unmapped_kib(pid, &program)? > 0 {
             let is_mapped = || unmapped_kib(pid, &program).is_ok_and(|kib| kib == 0);
-            return wait_until("all of the program is mapped again", Duration::from_secs(120), is_mapped)
+            return wait_until("all of the program is mapped again", Duration::from_mins(2), is_mapped)
                 .with_context(|| format!("process {pid} lacks {:?} KiB", unmapped_kib(pid, &program)));
         }
     }
@@ -69,7 +69,7 @@ fn long_lived_processes_lock_their_program_again_after_the_kernel_has_unmapped_i
     let mut command = Command::new(disk.program());
     command.arg("serve").arg(cluster.dir.join("spare.img")).args(["--create", "64M", "--socket"]).arg(&socket);
     let mut server = command.stdout(Stdio::null()).spawn()?;
-    let has_relocked = wait_until("the server listens", Duration::from_secs(60), || socket.exists())
+    let has_relocked = wait_until("the server listens", Duration::from_mins(1), || socket.exists())
         .and_then(|()| require_relocking(&mut disk, server.id().cast_signed()));
     server.kill()?;
     server.wait()?;

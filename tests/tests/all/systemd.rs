@@ -45,7 +45,7 @@ fn a_mount_in_the_foreground_reports_its_state() -> Result {
     let mut service = Service(command.spawn()?);
     let mut all: Vec<String> = Vec::new();
     let mut until = |what: &str, is_it: &dyn Fn(&str) -> bool| {
-        wait_until(what, Duration::from_secs(60), || {
+        wait_until(what, Duration::from_mins(1), || {
             all.extend(received(&manager));
             all.iter().any(|line| is_it(line))
         })
@@ -72,7 +72,7 @@ fn the_line_for_fstab_waits_for_its_lun() -> Result {
     let generator = "/usr/lib/systemd/system-generators/systemd-fstab-generator";
     tool("env", &[format!("SYSTEMD_FSTAB={fstab}").as_str(), generator, &dir, &dir, &dir])?;
     let unit = shared.read("units/srv-vms.mount")?;
-    let lines = ["What=/dev/disk/by-label/vms", "Type=luna", "Options=discard,_netdev", "TimeoutSec=10min", "Before=remote-fs.target"];
+    let lines = ["What=/dev/disk/by-label/vms", "Type=luna", "Options=_netdev", "TimeoutSec=10min", "Before=remote-fs.target"];
     for line in lines {
         ensure!(unit.lines().any(|l| l.starts_with(line)), "no {line} in {unit}");
     }
@@ -108,7 +108,7 @@ fn a_shutdown_stops_guests_then_mounts_then_the_network() -> Result {
     ensure!(has("scheduled") && has("refused"), "luna-snapshot@.service: {}", all());
     ensure!(has("replicated") && has("sender verified"), "{}", all());
     let sender = shared.read("sender").with_context(all)?;
-    ensure!(sender == "sender stop, success, active\n", "luna-send@ must stop cleanly while its volume is mounted: {sender}{}", all());
+    ensure!(sender == "sender stop, success, active\n", "luna-protect must stop cleanly while its volume is mounted: {sender}{}", all());
     // from the option _netdev, which systemd reads in the table of mount(8)
     for mount in ["vms", "hand", "spare"] {
         let order = |key: &str, unit: &str| checks.lines().any(|l| l.starts_with(&format!("{mount} {key}=")) && l.contains(unit));

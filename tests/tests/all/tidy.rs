@@ -71,7 +71,7 @@ const ROOMS: &[(&str, &[&str])] = &[
 ];
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().map(Path::to_path_buf).unwrap_or_default()
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().map_or_default(Path::to_path_buf)
 }
 
 /// A member of the workspace.

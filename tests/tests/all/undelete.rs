@@ -1,7 +1,7 @@
 //! `luna undelete` and the events for deleted images, on real mounts.
 
 use anyhow::{Context, ensure};
-use luna_tests::{Cluster, Kind, Result, Server, Setup, io, luna_bin, run, wait_until};
+use luna_tests::{Cluster, Kind, Result, Server, Setup, io, wait_until};
 use rustix::fs::FallocateFlags;
 use serde_json::Value;
 use std::ffi::OsStr;
@@ -14,7 +14,7 @@ use std::time::Duration;
 const MIB: u64 = 1 << 20;
 const IMAGE_BYTES: u64 = 32 * MIB;
 const BLOCK: usize = 4096;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 fn setup(hosts: usize) -> Setup {
     Setup { hosts, bytes: 1 << 30, slots: 4, ..Setup::default() }
@@ -63,10 +63,21 @@ fn available_bytes(cluster: &Cluster, host: usize) -> u64 {
 }
 
 #[test]
-fn deletions_are_events_at_any_level_and_do_not_flood_the_log() -> Result {
-    let cluster = Cluster::with("undelete-events", Setup { is_compatible: true, ..setup(1) })?;
-    let refused = cluster.luna(&["tune", &path(&cluster, 0, ""), "undelete=24h"])?;
-    ensure!(refused.code == 1 && refused.err.contains("level=5"), "{}", refused.err);
+fn a_new_volume_retains_images_for_a_day() -> Result {
+    let cluster = Cluster::with("undelete-default", Setup { hosts: 2, has_undelete: true, ..Setup::default() })?;
+    let image = cluster.path(0, "web.raw");
+    let content = vec![7; 16 << 20];
+    fs::write(&image, &content)?;
+    fs::remove_file(cluster.path(1, "web.raw"))?;
+    ensure!(listing(&cluster, 0)?["retention_seconds"] == 86_400);
+    cluster.luna(&["undelete", &image.to_string_lossy()])?.ok("luna undelete")?;
+    ensure!(fs::read(&image)? == content);
+    cluster.finish()
+}
+
+#[test]
+fn deletions_are_events_without_undelete_and_do_not_flood_the_log() -> Result {
+    let cluster = Cluster::with("undelete-events", setup(1))?;
     fs::create_dir_all(cluster.path(0, "vms/many"))?;
     create_image(&cluster.path(0, "vms/db.raw"), 1)?;
     for n in 0..100 {
@@ -217,30 +228,6 @@ fn an_image_expires_after_the_host_that_deleted_it_has_left() -> Result {
     ensure!(column(&cluster, 1, "id")?.len() == 1, "the image was not retained");
     cluster.umount(1)?;
     wait_until("the image has expired", TIMEOUT * 2, || column(&cluster, 0, "id").is_ok_and(|ids| ids.is_empty()))?;
-    cluster.finish()
-}
-
-#[test]
-#[ignore = "needs a build of the release with feature level 4: make test-release"]
-fn an_older_release_neither_mounts_nor_repairs_a_volume_that_retains_images() -> Result {
-    let Some(previous) = crate::upgrade::level_4_release() else { return Ok(()) };
-    let cluster = Cluster::with("undelete-old", setup(1))?;
-    retain_for(&cluster, "24h")?;
-    create_image(&cluster.path(0, "web.raw"), 1)?;
-    fs::remove_file(cluster.path(0, "web.raw"))?;
-    cluster.umount(0)?;
-    let repair = run(&previous.display().to_string(), &["fsck", "-y", &cluster.lun()])?;
-    ensure!(
-        repair.code != 0 && repair.err.contains(&format!("feature level {}", luna_format::cluster::FEATURE_LEVEL)),
-        "{}{}",
-        repair.out,
-        repair.err
-    );
-    let refusal = cluster.mount_by(0, &previous).err().context("the older release has mounted the volume")?;
-    ensure!(format!("{refusal:#}").contains("level"), "{refusal:#}");
-    cluster.mount_by(0, &luna_bin())?;
-    cluster.luna(&["undelete", &path(&cluster, 0, "web.raw")])?.ok("luna undelete")?;
-    io::expect(&File::open(cluster.path(0, "web.raw"))?, 0, BLOCK, 1, "the restored image")?;
     cluster.finish()
 }
 

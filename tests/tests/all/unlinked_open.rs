@@ -16,7 +16,7 @@ fn unlinked_on_another_host() -> Result {
     let free = |n: usize| statvfs(&c.hosts[n].dir).map(|v| v.f_bavail * v.f_frsize);
     // A host counts the free space in the background after its mount.
     let has_counted = || statvfs(&c.hosts[1].dir).is_ok_and(|v| v.f_bfree * v.f_frsize + (8 << 20) > v.f_blocks * v.f_frsize);
-    wait_until("host 1 has counted", Duration::from_secs(60), has_counted)?;
+    wait_until("host 1 has counted", Duration::from_mins(1), has_counted)?;
     let before = free(1)?;
     let f = io::direct(&c.path(0, "f"))?;
     let chunk = io::Aligned::pattern(1 << 20, 3);
@@ -24,7 +24,7 @@ fn unlinked_on_another_host() -> Result {
         f.write_all_at(chunk.bytes(), n << 20)?;
     }
     f.sync_all()?;
-    wait_until("host 1 sees the space used", Duration::from_secs(60), || free(1).is_ok_and(|now| now + (32 << 20) < before))?;
+    wait_until("host 1 sees the space used", Duration::from_mins(1), || free(1).is_ok_and(|now| now + (32 << 20) < before))?;
     fs::remove_file(c.path(1, "f"))?;
     ensure!(!c.path(0, "f").exists() && !c.path(2, "f").exists(), "the name is still there");
     // The open file has all its data, and can be written.
@@ -37,7 +37,7 @@ fn unlinked_on_another_host() -> Result {
     io::expect(&f, 0, 1 << 20, 4, "an unlinked file beside a new one of the same name")?;
     ensure!(fs::read_to_string(c.path(0, "f"))? == "new", "the new file of the same name");
     drop(f);
-    wait_until("the space is freed", Duration::from_secs(60), || free(1).is_ok_and(|now| now + (8 << 20) > before))?;
+    wait_until("the space is freed", Duration::from_mins(1), || free(1).is_ok_and(|now| now + (8 << 20) > before))?;
     c.finish()
 }
 
@@ -78,12 +78,12 @@ fn open_and_unlinked_at_unmount_is_freed() -> Result {
     holder.read_exact_at(&mut last, (8 << 20) - 1)?;
     ensure!(last == [7], "the open file lost its data at the unmount");
     drop(holder);
-    wait_until("host 0 has left", Duration::from_secs(60), || c.members(1) == Some(2))?;
+    wait_until("host 0 has left", Duration::from_mins(1), || c.members(1) == Some(2))?;
     ensure!(fs::read_dir(&c.hosts[1].dir)?.next().is_none(), "names left");
     // A mount frees the orphans of its slot. Otherwise the test would wait up to half a minute for the periodic search.
     c.umount(1)?;
     c.mount(1)?;
-    wait_until("the file is freed", Duration::from_secs(60), || orphans(&c).is_ok_and(|count| count == 0))?;
+    wait_until("the file is freed", Duration::from_mins(1), || orphans(&c).is_ok_and(|count| count == 0))?;
     // fsck -n in finish() finds leaked blocks.
     c.finish()
 }
@@ -95,18 +95,18 @@ fn space_comes_back_when_both_hosts_have_left() -> Result {
     let c = Cluster::new("left")?;
     let free = || statvfs(&c.hosts[2].dir).map_or(0, |v| v.f_bavail * v.f_frsize);
     // A host counts the free space after its mount, and later updates the changes of other hosts from time to time.
-    wait_until("the third host has counted", Duration::from_secs(60), || free() > 15 << 30)?;
+    wait_until("the third host has counted", Duration::from_mins(1), || free() > 15 << 30)?;
     let before = free();
     let f = io::direct(&c.path(1, "f"))?;
     for n in 0..64 {
         f.write_all_at(io::Aligned::pattern(1 << 20, 3).bytes(), n << 20)?;
     }
     f.sync_all()?;
-    wait_until("the third host sees the space used", Duration::from_secs(60), || free() + (32 << 20) < before)?;
+    wait_until("the third host sees the space used", Duration::from_mins(1), || free() + (32 << 20) < before)?;
     fs::remove_file(c.path(0, "f"))?;
     c.umount(0)?;
     drop(f);
     c.umount(1)?;
-    wait_until("the space is freed", Duration::from_secs(60), || free() + (8 << 20) > before)?;
+    wait_until("the space is freed", Duration::from_mins(1), || free() + (8 << 20) > before)?;
     c.finish()
 }

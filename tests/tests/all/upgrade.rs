@@ -1,6 +1,6 @@
 //! Two versions on one LUN: hosts are upgraded one by one, and downgraded again, while all of them work.
 //!
-//! The other version is the release named in `tests/previous-release`, or the oldest supported release. `tests/earlier.sh` builds them.
+//! The other version is the release named in `tests/previous-release`. `tests/earlier.sh` builds it.
 
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Result, Setup, load::SyncedSteps, luna_bin, tool, wait_until};
@@ -30,43 +30,14 @@ impl Worker {
     }
 }
 
-fn earlier_binary(path: &str, what: &str, remedy: &str) -> Option<PathBuf> {
-    let binary = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path);
+/// The binary of the previous release. `None`: it is missing, and the test may be skipped.
+pub(crate) fn previous_release() -> Option<PathBuf> {
+    let binary = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/earlier/luna");
     if !binary.exists() {
-        luna_prerequisite::missing(&format!("{what} in {path}"), remedy);
+        luna_prerequisite::missing("the previous release in target/earlier/luna", "run tests/earlier.sh");
         return None;
     }
     Some(binary)
-}
-
-/// The binary of the previous release. `None`: it is missing, and the test may be skipped.
-pub(crate) fn previous_release() -> Option<PathBuf> {
-    earlier_binary("target/earlier/luna", "the previous release", "run tests/earlier.sh")
-}
-
-/// The binary of the last release with feature level 4. `None`: it is missing, and the test may be skipped.
-pub(crate) fn level_4_release() -> Option<PathBuf> {
-    earlier_binary("target/earlier/level-4/luna", "the release with feature level 4", "run 'tests/earlier.sh level-4'")
-}
-
-/// The binary of the last release with feature level 7. `None`: it is missing, and the test may be skipped.
-pub(crate) fn level_7_release() -> Option<PathBuf> {
-    earlier_binary("target/earlier/level-7/luna", "the release with feature level 7", "run 'tests/earlier.sh level-7'")
-}
-
-/// The binary of 0.5.0, the first release with HA and long-term backups. `None`: it is missing, and the test may be skipped.
-pub(crate) fn release_0_5() -> Option<PathBuf> {
-    earlier_binary("target/earlier/0.5/luna", "release 0.5.0", "run 'tests/earlier.sh 0.5'")
-}
-
-/// The binary of 0.4.0, the first release with the option `resume`. `None`: it is missing, and the test may be skipped.
-pub(crate) fn release_0_4() -> Option<PathBuf> {
-    earlier_binary("target/earlier/0.4/luna", "release 0.4.0", "run 'tests/earlier.sh 0.4'")
-}
-
-/// The binary of the oldest supported release. `None`: it is missing, and the test may be skipped.
-pub(crate) fn oldest_release() -> Option<PathBuf> {
-    earlier_binary("target/earlier/oldest/luna", "the oldest supported release", "run 'tests/earlier.sh oldest'")
 }
 
 /// A binary, and what `luna status --json` must say about a host that runs it.
@@ -77,7 +48,7 @@ struct Release {
 }
 
 impl Release {
-    /// Takes version and commit from `luna --version`, which prints `luna 0.2.0 (0123456789ab)`. Before 0.2.0, it printed no commit.
+    /// Takes version and commit from `luna --version`, which prints `luna 0.7.0 (0123456789ab)`.
     fn of(binary: PathBuf) -> Result<Self> {
         let line = tool(&binary.display().to_string(), &["--version"])?;
         let mut words = line.split_whitespace().skip(1);
@@ -112,7 +83,7 @@ fn change_release_under_load(cluster: &mut Cluster, number: usize, round: &Round
     let all_make_progress = |except: Option<usize>| {
         let before: Vec<u64> = workers.iter().map(|worker| worker.synced.count()).collect();
         let has_progressed = |host: usize| Some(host) == except || workers[host].synced.count() > before[host] + 3;
-        wait_until("all hosts continue", Duration::from_secs(60), || (0..HOSTS).all(has_progressed)).with_context(|| format!("{before:?}"))
+        wait_until("all hosts continue", Duration::from_mins(1), || (0..HOSTS).all(has_progressed)).with_context(|| format!("{before:?}"))
     };
     let change_release = |cluster: &mut Cluster| -> Result {
         all_make_progress(None)?;
@@ -147,7 +118,7 @@ fn check_status(cluster: &Cluster, observer: usize, running: &[&Release]) -> Res
     let expected: Vec<Value> = hosts.map(|(host, release)| json!([host.name, release.version, release.commit])).collect();
     let mut shown = Vec::new();
     // A host learns the version of another one when their connection is established.
-    let outcome = wait_until("status shows all versions", Duration::from_secs(60), || {
+    let outcome = wait_until("status shows all versions", Duration::from_mins(1), || {
         let status = cluster.status(observer).unwrap_or_default();
         let members = status["members"].as_array().into_iter().flatten().filter(|member| member["state"] == "member");
         shown = members.filter_map(|member| Some(json!([member["name"], member.get("version")?, member.get("commit")?]))).collect();
@@ -190,7 +161,7 @@ fn take_snapshots(cluster: &Cluster, round: usize, running: &[&Release]) -> Resu
 
 /// Each host gets the other release while the others continue. Some hosts are killed instead of unmounted, and are recovered by hosts
 /// of both releases. At the end, all synced changes and all remaining snapshots are intact.
-fn upgrade_and_downgrade(old: &Release, has_snapshots: bool) -> Result {
+fn upgrade_and_downgrade(old: &Release) -> Result {
     let new = &Release::current()?;
     let setup = Setup { bytes: 4 << 30, time_limit: Duration::from_secs(280), ..Setup::default() };
     let mut cluster = Cluster::without_volume("upgrade", setup)?;
@@ -218,13 +189,11 @@ fn upgrade_and_downgrade(old: &Release, has_snapshots: bool) -> Result {
         for observer in (0..HOSTS).filter(|host| running[*host].binary == new.binary) {
             check_status(&cluster, observer, &running).with_context(context)?;
         }
-        if has_snapshots {
-            // The host that has just changed its release deletes a snapshot of the round before.
-            if let Some(snapshot) = snapshots.pop() {
-                fs::remove_file(cluster.path(round.host, snapshot.name))?;
-            }
-            snapshots.extend(take_snapshots(&cluster, number, &running).with_context(context)?);
+        // The host that has just changed its release deletes a snapshot of the round before.
+        if let Some(snapshot) = snapshots.pop() {
+            fs::remove_file(cluster.path(round.host, snapshot.name))?;
         }
+        snapshots.extend(take_snapshots(&cluster, number, &running).with_context(context)?);
     }
     for (n, worker) in workers.iter().enumerate() {
         ensure!(worker.synced.count() > 3, "{} did nothing", worker.who);
@@ -241,18 +210,10 @@ fn upgrade_and_downgrade(old: &Release, has_snapshots: bool) -> Result {
 #[test]
 fn hosts_are_upgraded_and_taken_back_under_load() -> Result {
     let Some(binary) = previous_release() else { return Ok(()) };
-    upgrade_and_downgrade(&Release::of(binary)?, true)
+    upgrade_and_downgrade(&Release::of(binary)?)
 }
 
-/// The oldest release has no snapshots, and does not tell other hosts its version.
-#[test]
-#[ignore = "needs a build of the oldest release: make test-release"]
-fn hosts_of_the_oldest_release_are_upgraded_and_taken_back_under_load() -> Result {
-    let Some(binary) = oldest_release() else { return Ok(()) };
-    upgrade_and_downgrade(&Release { binary, version: Value::Null, commit: Value::Null }, false)
-}
-
-/// Creates a volume with the highest feature level of an earlier release. The first mount sets that level.
+/// Creates a volume with an earlier release, whose first mount sets the feature level.
 pub(crate) fn create_volume_with(earlier: &Path, cluster: &mut Cluster, hosts: usize) -> Result {
     tool(&earlier.to_string_lossy(), &["mkfs", &cluster.lun(), "--slots", "4", "--yes"])?;
     (0..hosts).try_for_each(|_| cluster.add_host().map(drop))?;

@@ -24,7 +24,7 @@ fn names(c: &Cluster, host: usize, file: &str) -> String {
 /// Waits until the writer has completed a number above the last one in `minimums`, and appends it. The next snapshot must contain it.
 fn record_progress(completed: &AtomicU64, minimums: &mut Vec<u64>) -> Result {
     let previous = minimums.last().copied().unwrap_or(0);
-    wait_until("the writer makes progress", Duration::from_secs(60), || completed.load(Ordering::SeqCst) > previous)?;
+    wait_until("the writer makes progress", Duration::from_mins(1), || completed.load(Ordering::SeqCst) > previous)?;
     minimums.push(completed.load(Ordering::SeqCst));
     Ok(())
 }
@@ -34,12 +34,9 @@ fn record_progress(completed: &AtomicU64, minimums: &mut Vec<u64>) -> Result {
 #[test]
 fn snapshots_of_a_disk_that_another_host_writes() -> Result {
     const BLOCKS: u64 = 64;
-    let c = Cluster::with("versions", Setup { hosts: 2, bytes: 4 << 30, is_compatible: true, ..Setup::default() })?;
+    let c = Cluster::with("versions", Setup { hosts: 2, bytes: 4 << 30, ..Setup::default() })?;
     let (disk, other) = (names(&c, 0, "disk"), names(&c, 1, "disk"));
     fs::write(&disk, vec![0; (BLOCKS * 4096) as usize])?;
-    let out = c.luna(&["snapshot", &other])?;
-    ensure!(out.code == 1 && out.err.contains("level=2"), "the level must be raised first: {}", out.err);
-    c.luna(&["tune", &c.hosts[0].dir.display().to_string(), "level=2"])?.ok("tune")?;
     let over = AtomicBool::new(false);
     let completed = AtomicU64::new(0);
     let mut minimums = Vec::new();
@@ -85,7 +82,7 @@ fn snapshots_of_a_disk_that_another_host_writes() -> Result {
     ensure!(fs::OpenOptions::new().write(true).open(&name).is_err(), "a snapshot can be written");
     // roll back, clone, delete in any order; then everything is free again
     let third = fs::read(&name)?;
-    c.luna(&["rollback", &disk, &name])?.ok("rollback")?;
+    c.luna(&["rollback", &disk, &name, "--discard"])?.ok("rollback")?;
     ensure!(fs::read(&other)? == third, "the disk does not have the content of the snapshot");
     c.luna(&["clone", &name, &names(&c, 0, "a"), &names(&c, 0, "b")])?.ok("clone")?;
     fs::write(c.path(0, "a"), "another")?;

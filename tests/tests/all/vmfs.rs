@@ -265,6 +265,11 @@ fn machines_that_cannot_be_copied_are_refused_with_the_reason() -> Result {
     add("split", "names 2 files instead of one", &edit("#DDB", "RW 4096 VMFS \"good-flat.vmdk\""))?;
     add("4k", "its sector size is not 512 bytes", &edit("#DDB", "ddb.logicalSectorSize = \"4096\""))?;
     add("future", "has an unknown version", &edit("version=1", "version=4"))?;
+    add(
+        "converted",
+        "declares the encoding windows-1252, but contains UTF-8 at line 4, column 4",
+        &edit("UTF-8\"", "windows-1252\"\n# Büro"),
+    )?;
     let damage = |store: &mut Sample, stem: &str| store.set(&format!("descriptor {stem}-flat.vmdk"), 0x1608, 1, 0x21);
     add("damaged", "cannot read x.vmdk reliably: file descriptor at offset", &damage)?;
     let lun = save(&c, "lun", &store)?.remove(0);

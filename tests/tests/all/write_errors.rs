@@ -14,7 +14,7 @@ use std::process::Command;
 use std::time::Duration;
 use vmap::{Flush, MapMut};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 /// For so long, the device refuses all writes.
 const SPELL: Duration = Duration::from_secs(3);
 const BLOCK: usize = 4096;
@@ -86,9 +86,9 @@ const TABLE: [(Writing, [Outcome; FAULTS.len()]); 12] = {
     ]
 };
 
-fn mounted(name: &str) -> Result<(FailingDevice, Cluster)> {
+pub(crate) fn mounted(name: &str) -> Result<(FailingDevice, Cluster)> {
     let device = FailingDevice::new(1 << 30)?;
-    tool(&luna_bin().to_string_lossy(), &["mkfs", &device.path, "--slots", "4", "--yes"])?;
+    tool(&luna_bin().to_string_lossy(), &["mkfs", &device.path, "--slots", "4", "--yes", "-f"])?;
     let setup = Setup { hosts: 1, devices: vec![device.path.clone()], options: "fence=lease,trust_lun", ..Setup::default() };
     let cluster = Cluster::with(name, setup)?;
     Ok((device, cluster))
@@ -201,13 +201,18 @@ impl Case {
     }
 }
 
-fn is_named(cluster: &Cluster, host: usize, path: &Path) -> Result<bool> {
+/// What the status says about files that are marked as damaged.
+pub(crate) fn lost_write_problems(cluster: &Cluster, host: usize) -> Result<Vec<String>> {
     let output = cluster.luna(&["status", &cluster.path(host, "").to_string_lossy(), "--json"])?;
     let status: serde_json::Value = serde_json::from_str(&output.out)?;
-    let names_it = |problem: &serde_json::Value| {
-        problem["kind"] == "lost-writes" && problem["why"].as_str().is_some_and(|why| why.starts_with(&format!("{} ", path.display())))
-    };
-    Ok(status["health"] == "DEGRADED" && status["problems"].as_array().context("no problems")?.iter().any(names_it))
+    let problems = status["problems"].as_array().context("no problems")?.iter().filter(|problem| problem["kind"] == "lost-writes");
+    let reasons: Vec<String> = problems.filter_map(|problem| problem["why"].as_str()).map(str::to_owned).collect();
+    ensure!(reasons.is_empty() || status["health"] == "DEGRADED", "{status}");
+    Ok(reasons)
+}
+
+pub(crate) fn is_named(cluster: &Cluster, host: usize, path: &Path) -> Result<bool> {
+    Ok(lost_write_problems(cluster, host)?.iter().any(|why| why.starts_with(&format!("{} ", path.display()))))
 }
 
 /// Runs the cases at the same time, and returns what their callers saw.
@@ -313,12 +318,12 @@ fn a_repaired_file_gives_no_error_any_more() -> Result {
     }
     device.repair();
     rustix::fs::removexattr(&repaired, "user.luna.lost_writes")?;
-    ensure!(File::open(&damaged)?.sync_all().is_err(), "no fsync reports the loss");
+    ensure!(buffered(&damaged)?.sync_all().is_err(), "no fsync reports the loss");
     File::open(&repaired)?.sync_all().context("the repaired file")?;
     cluster.finish()
 }
 
-/// The writer has exited before the loss, so only the status can tell.
+/// The writer has ignored the error of close(2), so only the status can tell.
 #[test]
 fn a_file_with_lost_writes_is_named_until_somebody_has_dealt_with_it() -> Result {
     let (device, cluster) = mounted("write-marks")?;

@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 const HOSTS: usize = 2;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Together with the 8 s until the hosts pause, this is longer than the lease.
 const PAUSE: Duration = Duration::from_secs(7);
 const WRITE_BYTES: usize = 64 << 10;
@@ -29,7 +29,7 @@ impl LoopDevices {
         for _ in 0..HOSTS {
             lun.devices.push(tool("losetup", &["--find", "--show", &lun.file.path().to_string_lossy()])?.trim().to_owned());
         }
-        tool(&luna_bin().to_string_lossy(), &["mkfs", &lun.devices[0], "--slots", "4", "--yes"])?;
+        tool(&luna_bin().to_string_lossy(), &["mkfs", &lun.devices[0], "--slots", "4", "--yes", "-f"])?;
         let setup = Setup { hosts: HOSTS, devices: lun.devices.clone(), options: "fence=lease", ..Setup::default() };
         Ok((lun, Cluster::with(name, setup)?))
     }

@@ -18,7 +18,7 @@ pub(crate) const MIN_SUSPENSION: Duration = Duration::from_secs(5);
 
 /// How long the LUN or a host may be unresponsive in a run of length `time`.
 pub(crate) fn silence_limit(time: Duration) -> Duration {
-    (time / 4).clamp(Duration::from_secs(60), MAX_SILENCE)
+    (time / 4).clamp(Duration::from_mins(1), MAX_SILENCE)
 }
 
 /// The progress of a run.

@@ -77,7 +77,7 @@ impl Host<'_> {
     /// The result is never empty.
     pub(crate) fn open_paths(&self) -> Result<Vec<Arc<dyn Disk>>> {
         let mut paths = Vec::<Arc<dyn Disk>>::new();
-        for path in self.registration.device.as_deref().map(device::reachable_paths).unwrap_or_default() {
+        for path in self.registration.device.as_deref().map_or_default(device::reachable_paths) {
             paths.push(self.open_path(&path)?);
         }
         if paths.is_empty() {

@@ -20,8 +20,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Without `--hosts`, the run starts when no new host has joined for this long.
-const JOIN_WINDOW: Duration = Duration::from_secs(60);
-const MAX_WAIT: Duration = Duration::from_secs(900);
+const JOIN_WINDOW: Duration = Duration::from_mins(1);
+const MAX_WAIT: Duration = Duration::from_mins(15);
 const MAX_HOSTS: usize = 64;
 
 /// A host of the run, with its slot as it was at the start.

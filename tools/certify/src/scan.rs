@@ -1,19 +1,23 @@
 //! Scans the regions that a run overwrites for existing data.
 //!
-//! Invariant: the scan reads every byte that a run would write, except for the test data of an unfinished run.
+//! `luna mkfs` and `luna volume` use the same scan.
+//!
+//! Invariant: the scan reads every byte that a run would write, except for holes and the test data of an unfinished run.
 
 use crate::layout::{self, MIB, RENDEZVOUS_OFFSET, SLOT_BYTES, TEST_AREA_OFFSET, VERDICT_OFFSET};
 use crate::mark;
 use crate::sealed::{BLOCK, is_sealed};
 use luna_lun::{AlignedBuf, Disk, Result};
+use std::ops::Range;
 
 /// The number of blocks sampled in the rest of a large LUN.
 const SAMPLES: u64 = 512;
 
 /// Returns the offset of the first data that no run has written. `progress` receives the completed and the total number of reads.
+/// `next_data` is [`luna_lun::holes::next_data`] for this LUN.
 ///
 /// The scan ends early if another host sets the mark in the meantime, because that host has found the LUN empty.
-pub fn foreign_data(disk: &dyn Disk, progress: &mut dyn FnMut(usize, usize)) -> Result<Option<u64>> {
+pub fn foreign_data(disk: &dyn Disk, next_data: &dyn Fn(u64) -> Range<u64>, progress: &mut dyn FnMut(usize, usize)) -> Result<Option<u64>> {
     let size = disk.geometry().size_bytes;
     let is_marked = mark::is_set(disk)?;
     let mibs = |from: u64, to: u64| (from..to.min(size)).step_by(MIB as usize).map(|at| (at, MIB.min(size - at) as usize));
@@ -27,7 +31,16 @@ pub fn foreign_data(disk: &dyn Disk, progress: &mut dyn FnMut(usize, usize)) -> 
     }
     let mut buffer = AlignedBuf::new(MIB as usize);
     let zeroes = vec![0; MIB as usize];
+    let mut hole = 0..0;
+    let mut allocated = 0..0;
     for (n, (at, len)) in regions.iter().copied().enumerate() {
+        if !hole.contains(&at) && !allocated.contains(&at) {
+            allocated = next_data(at);
+            hole = at..allocated.start;
+        }
+        if at + len as u64 <= hole.end {
+            continue;
+        }
         let data = &mut buffer.bytes_mut()[..len];
         disk.read_at(data, at)?;
         hide_own(data, at, is_marked);
@@ -73,7 +86,7 @@ mod tests {
             mark::set(&disk)?;
         }
         at.into_iter().try_for_each(|at| disk.write_at(&[1], at, Durability::Plain))?;
-        foreign_data(&disk, &mut |_, _| {})
+        foreign_data(&disk, &|at| at..u64::MAX, &mut |_, _| {})
     }
 
     #[test]

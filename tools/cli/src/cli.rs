@@ -84,8 +84,6 @@ pub enum Command {
     Receive(cmd::replication::receive::ReceiveArgs),
     /// List, test or prune the recovery points of replicated VMs, or fail over to them
     Replica(cmd::replication::replica::ReplicaArgs),
-    /// The earlier form of luna replica; for a backup, see luna vm restore
-    Restore(cmd::replication::restore::RestoreArgs),
     /// List, restore or purge deleted disk images
     Undelete(cmd::undelete::UndeleteArgs),
     /// Show or set the IOPS and throughput limits of an image (QoS)
@@ -127,6 +125,9 @@ pub enum Command {
     /// Tell luna ha about a start or a stop, on behalf of libvirt or systemd
     #[command(hide = true, name = luna_ha::hook::COMMAND)]
     HaHook(cmd::ha::HookArgs),
+    /// Print what this release would refuse at the next boot, on behalf of the packages
+    #[command(hide = true)]
+    CheckUpgrade,
     /// Write the man pages into a directory
     #[command(hide = true)]
     Man {
@@ -139,9 +140,6 @@ pub enum Command {
         /// The shell
         shell: clap_complete::Shell,
     },
-    /// Corrupt one structure of a volume, to test that fsck finds and repairs it
-    #[command(hide = true)]
-    Wreck(cmd::wreck::WreckArgs),
     /// Print the type, label and UUID of a volume as udev properties, and switch a loop device on a Luna file to direct I/O
     #[command(hide = true)]
     Udev {

@@ -5,7 +5,7 @@
 //! `umount` work ([`helper`] translates their options). Called as `stop-vms`, it is a program for the mount option `on_evict`.
 //!
 //! Invariant: the exit status is 0 on success, 1 if the operation failed, 2 on wrong usage (fsck and the mount helper use the
-//! codes of fsck(8) and mount(8); umount, certify, send, replica and restore also have 3; freeze passes on that of its command). An error is one line on stderr: what failed, on what, and what to do.
+//! codes of fsck(8) and mount(8); umount, certify, send and replica also have 3; freeze passes on that of its command). An error is one line on stderr: what failed, on what, and what to do.
 
 #![allow(unreachable_pub, reason = "a binary exports nothing: pub is for its other modules")]
 
@@ -41,7 +41,7 @@ use std::{ffi::OsString, io::Write, path::Path, process::ExitCode};
 
 fn main() -> ExitCode {
     abort::on_panic();
-    // A worker is started through /proc/self/exe. Administrators recognize Luna's commands by their name, and so does a daemon of 0.4.0.
+    // A worker is started through /proc/self/exe. Administrators recognize Luna's commands by their name.
     if rustix::thread::name().is_ok_and(|name| name.as_c_str() == c"exe") {
         let _ = rustix::thread::set_name(c"luna");
     }
@@ -65,11 +65,26 @@ fn parse(args: &[OsString]) -> Result<(Cli, clap::ArgMatches), clap::Error> {
 }
 
 /// Parses a `luna mount` command line and its mount options, without running it.
-fn check_mount_command(args: &[OsString]) -> anyhow::Result<()> {
+fn check_mount_command(args: &[OsString]) -> anyhow::Result<std::path::PathBuf> {
     match parse(args).map(|(cli, _)| cli.command) {
-        Ok(Command::Mount(mount)) => mount.settings().map(drop),
+        Ok(Command::Mount(mount)) => mount.settings().map(|_| mount.dir),
         Ok(_) => anyhow::bail!("this is not a mount command"),
         Err(error) => anyhow::bail!("{}", error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ")),
+    }
+}
+
+/// Names the right command for an invalid command line whose intention is evident.
+fn suggest_other_command(args: &[OsString]) {
+    use luna_client::progress::notice;
+    match args.get(1).and_then(|command| command.to_str()) {
+        Some("restore") => {
+            notice(cmd::replication::replica::BACKUP_ADVICE);
+            notice("to fail over to a replica, or to list, test or prune replicas, use 'luna replica'");
+        }
+        Some("send") if args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"--every")) => {
+            notice("to send recovery points regularly, use 'luna protect DIR --replicate HOST:PARENT --every TIME'");
+        }
+        _ => {}
     }
 }
 
@@ -86,8 +101,8 @@ fn luna(args: &[OsString]) -> u8 {
             // The message quotes the wrong argument, which may be any file name that the shell has matched.
             let printable: Vec<OsString> = args.iter().map(|arg| luna_client::escape::escaped(arg).into()).collect();
             let _ = parse(&printable).err().as_ref().unwrap_or(&e).print();
-            if e.use_stderr() && args.get(1).is_some_and(|command| command == "restore") {
-                luna_client::progress::notice(cmd::replication::restore::BACKUP_ADVICE);
+            if e.use_stderr() {
+                suggest_other_command(args);
             }
             let fsck = args.get(1).is_some_and(|a| a == "fsck");
             return match e.exit_code() {
@@ -105,25 +120,18 @@ fn luna(args: &[OsString]) -> u8 {
         Command::Freeze(a) => cmd::freeze::run(&a).unwrap_or_else(|e| finish(Err(e))),
         Command::Send(a) => exit_status(cmd::replication::send::run(&a)),
         Command::Replica(a) => exit_status(cmd::replication::replica::run(&a)),
-        Command::Restore(a) => exit_status(cmd::replication::restore::run(&a)),
         other => finish(run(other)),
     }
 }
 
-/// Runs the commands with exit codes 0, 1 and 2: all but fsck, umount, certify, freeze, send, replica and restore.
+/// Runs the commands with exit codes 0, 1 and 2: all but fsck, umount, certify, freeze, send and replica.
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Mkfs(a) => cmd::mkfs::run(&a),
         Command::Setup(a) => cmd::setup::run(&a),
         Command::Mount(a) => cmd::mount::run(a),
         Command::ConfirmDead(a) => cmd::confirm_dead::run(&a),
-        Command::Fsck(_)
-        | Command::Umount(_)
-        | Command::Certify(_)
-        | Command::Freeze(_)
-        | Command::Send(_)
-        | Command::Replica(_)
-        | Command::Restore(_) => {
+        Command::Fsck(_) | Command::Umount(_) | Command::Certify(_) | Command::Freeze(_) | Command::Send(_) | Command::Replica(_) => {
             unreachable!("the caller runs these, which have their own exit codes")
         }
         Command::Status(a) => cmd::status::run(&a),
@@ -182,12 +190,12 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::ReadReplication { dir, device } => reader::run(&dir, &device, reader::Coverage::Policies, std::io::stdout()),
         Command::Web(a) => cmd::web::run(&a),
         Command::WebProbe { order } => luna_web::collect::probe::run(&order, std::io::stdout()),
+        Command::CheckUpgrade => cmd::check_upgrade::run(),
         Command::Man { dir } => cmd::man::run(&dir),
         Command::Completions { shell } => {
             cmd::completions::run(shell);
             Ok(())
         }
-        Command::Wreck(a) => cmd::wreck::run(&a),
         Command::DemoWriter(a) => demo::writer::run(&a),
     }
 }
@@ -218,7 +226,6 @@ mod tests {
             "luna fsck /dev/x -n --json",
             "luna fsck /dev/x -p",
             "luna fsck -y /dev/x",
-            "luna wreck /dev/x D07 --seed 3 --yes",
             "luna status /mnt --json",
             "luna status",
             "luna disks /mnt --all --wait",

@@ -1,14 +1,11 @@
-//! The ranges, defaults and warnings that several commands add to the parsers of [`luna_client`].
+//! The ranges, defaults and checks that several commands add to the parsers of [`luna_client`].
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use luna_client::address::{self, InvalidAddress};
-use luna_client::{duration, progress};
+use luna_client::duration;
 use luna_replication::send::Target;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
-
-/// People type numbers up to this one for minutes, hours or days.
-const MAX_DOUBTFUL_SECONDS: u64 = 365;
 
 /// Parses a number of days from 1 to `max`.
 pub fn days<T: TryFrom<u64>>(text: &str, max: u32) -> Result<T> {
@@ -16,13 +13,11 @@ pub fn days<T: TryFrom<u64>>(text: &str, max: u32) -> Result<T> {
     days.and_then(|days| days.try_into().ok()).with_context(|| format!("expected 1 to {max} whole days, such as 30, 30d or 4w"))
 }
 
-/// Parses a time that is normally minutes or days long. A small bare number still means seconds, but was probably not meant so.
+/// Parses a time that is normally minutes or days long. It needs a unit, because people type a bare number for any of them.
 pub fn long_time(text: &str) -> Result<Duration> {
     let time = duration::parse(text)?;
-    if duration::is_bare(text) && (1..=MAX_DOUBTFUL_SECONDS).contains(&time.as_secs()) {
-        let number = text.trim();
-        progress::warn(format!("{number} without a unit means {number} seconds; write {number}s, {number}min, {number}h or {number}d"));
-    }
+    let number = text.trim();
+    ensure!(!duration::is_bare(text) || time.is_zero(), "{number} has no unit; write {number}s, {number}min, {number}h or {number}d");
     Ok(time)
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct Config {
 }
 
 fn parse_endpoint(text: &str) -> Result<PathBuf> {
-    let path = text.strip_prefix("unix://").unwrap_or(text);
+    let path = text.trim_prefix("unix://");
     ensure!(path.starts_with('/'), "only Unix sockets are supported, such as unix:///csi/csi.sock");
     Ok(path.into())
 }

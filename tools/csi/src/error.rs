@@ -1,7 +1,7 @@
 //! Chooses the gRPC status of a failed call. Kubernetes decides by its code whether the operation may still take effect.
 
-use luna_client::earlier_daemons::{DaemonTooOld, Refusal};
 use luna_client::failure::one_line;
+use luna_client::refusal::{DaemonTooOld, Refusal};
 use luna_control::reply::FailureKind;
 use rustix::io::Errno;
 use std::io;

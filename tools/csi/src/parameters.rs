@@ -18,11 +18,11 @@ pub(crate) struct Parameters {
     pub(crate) label: Option<String>,
     pub(crate) limit: Limit,
     pub(crate) bypass_writes: bool,
-    pub(crate) has_one_writer: bool,
+    pub(crate) has_many_writers: bool,
 }
 
 impl Parameters {
-    /// An unknown key is refused, because a misspelled `writers` would silently turn off the protection.
+    /// An unknown key is refused, because a misspelled one would silently have no effect.
     pub(crate) fn parse(map: &BTreeMap<String, String>) -> Result<Self> {
         let mut parameters = Self::default();
         for (key, value) in map.iter().filter(|(key, _)| !key.starts_with(RESERVED_PREFIX) && !key.starts_with(PROVISIONER_PREFIX)) {
@@ -39,7 +39,7 @@ impl Parameters {
                 BYPASS_WRITES => parameters.bypass_writes = value.parse().ok().with_context(|| invalid("true or false"))?,
                 WRITERS => {
                     ensure!(matches!(value.as_str(), "one" | "many"), invalid("one or many"));
-                    parameters.has_one_writer = value == "one";
+                    parameters.has_many_writers = value == "many";
                 }
                 _ => {
                     bail!(coded!(InvalidArgument, "the parameters are volume, iops, mibs, {BYPASS_WRITES} and {WRITERS}, but not '{key}'"))
@@ -50,7 +50,7 @@ impl Parameters {
     }
 
     pub(crate) fn volume_context(&self) -> BTreeMap<String, String> {
-        let writers = if self.has_one_writer { "one" } else { "many" };
+        let writers = if self.has_many_writers { "many" } else { "one" };
         [(WRITERS.to_owned(), writers.to_owned()), (BYPASS_WRITES.to_owned(), self.bypass_writes.to_string())].into()
     }
 }

@@ -88,7 +88,7 @@ fn move_directory(store: &Store, from: &Path, to: &Path) -> Result<()> {
 }
 
 fn quota_of(path: &Path) -> Result<QuotaId> {
-    Ok(quota::read(path)?.map(|quota| quota.id).unwrap_or_default())
+    Ok(quota::read(path)?.map_or_default(|quota| quota.id))
 }
 
 fn entries_of(dir: &Path) -> Result<Vec<PathBuf>> {

@@ -34,7 +34,7 @@ const POLL: Duration = Duration::from_millis(200);
 const MAX_WAITS: u32 = 20;
 
 /// Time limit for evicted hosts to stop their heartbeats.
-const EVICTION: Duration = Duration::from_secs(60);
+const EVICTION: Duration = Duration::from_mins(1);
 
 /// Interval for checking that this program is registered at the LUN over each path.
 const CHECK: Duration = Duration::from_secs(5);

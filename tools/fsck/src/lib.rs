@@ -1,4 +1,4 @@
-//! Creates, checks, repairs and damages volumes while no host has them mounted.
+//! Creates, checks and repairs volumes while no host has them mounted.
 //!
 //! This crate reads and writes the LUN directly, without locks and caches. It does not use the code of the file system (`luna-fs`), because
 //! a check must not repeat its errors; both depend only on `luna-format`. It finds the volume and its superblock with `luna-label`.
@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod check;
+#[cfg(any(test, feature = "damage-injection"))]
 pub mod corrupt;
 pub mod format0;
 pub mod mkfs;

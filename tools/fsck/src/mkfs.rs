@@ -8,7 +8,7 @@
 
 use luna_format::cluster::{self, DECIDE_NOTHING, Decision, MAP_LEVEL, MapState, Record, Settings};
 use luna_format::inode::{BODY_AT, Inode, Layout};
-use luna_format::map::Map;
+use luna_format::map::{MAX_LUNS, Map};
 use luna_format::superblock::{INCOMPAT_MAP, Superblock};
 use luna_format::{BLOCK_U64, Block, HEADER_BYTES, Ino, Kind, VolumeId, ag, geometry, mbr};
 use luna_label::groups::{group_header, header_block, in_parallel, seal, write_header};
@@ -33,6 +33,15 @@ pub struct MkfsOptions {
     pub link_secret: [u8; 32],
     /// Current time in nanoseconds since 1970.
     pub now_ns: i64,
+}
+
+/// What the membership log of a new volume begins with. The default needs no record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct InitialSettings {
+    /// The timeouts and the feature level.
+    pub cluster: Settings,
+    /// How long deleted images are retained; 0 for not at all. It needs [`cluster::RETENTION_LEVEL`].
+    pub retention_seconds: u32,
 }
 
 /// Result of creating a volume.
@@ -62,6 +71,9 @@ pub enum MkfsError {
     /// The requested number of hosts is out of range.
     #[error("cannot make a volume for {0} hosts; 1 to 64 are possible")]
     Slots(u32),
+    /// A map has no room for so many LUNs.
+    #[error("cannot make a volume on {0} LUNs; at most {MAX_LUNS} are possible, so use fewer and larger ones")]
+    TooManyLuns(usize),
     /// The label is too long.
     #[error("the label has {0} bytes; at most 64 fit")]
     Label(usize),
@@ -87,14 +99,14 @@ pub fn run(disk: &dyn Disk, o: &MkfsOptions, progress: &mut dyn FnMut(u64, u64))
 
 /// Creates the volume that `sb` describes (see [`plan`]).
 pub fn make(disk: &dyn Disk, o: &MkfsOptions, sb: Superblock, progress: &mut dyn FnMut(u64, u64)) -> Result<MkfsSummary, MkfsError> {
-    make_with(disk, o, (sb, Settings::default()), progress)
+    make_with(disk, o, (sb, InitialSettings::default()), progress)
 }
 
 /// Like [`make`], for a volume that starts with these settings.
 pub fn make_with(
     disk: &dyn Disk,
     o: &MkfsOptions,
-    (sb, settings): (Superblock, Settings),
+    (sb, settings): (Superblock, InitialSettings),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<MkfsSummary, MkfsError> {
     let steps = sb.ag_count + u64::from(sb.slots) + 2;
@@ -122,7 +134,7 @@ pub fn make_with(
     let first = first_group_blocks(o, &sb);
     let bufs: Vec<&[u8]> = first.iter().map(|b| &b.0[..]).collect();
     disk.write_vectored_at(&bufs, sb.ag_start * BLOCK_U64, Durability::Plain)?;
-    if settings != Settings::default() {
+    if settings != InitialSettings::default() {
         write_first_record(disk, o, &sb, settings, MapState::default())?;
     }
     disk.flush()?;
@@ -135,14 +147,20 @@ pub fn make_with(
     Ok(MkfsSummary { sb, total_bytes: sb.total_blocks * BLOCK_U64, free_bytes: free * BLOCK_U64 })
 }
 
+/// Fails if a volume cannot have this many LUNs.
+pub fn check_lun_count(count: usize) -> Result<(), MkfsError> {
+    if count > MAX_LUNS { Err(MkfsError::TooManyLuns(count)) } else { Ok(()) }
+}
+
 /// Creates a volume over several LUNs, given with their names. With `stripe`, data is striped across them. `compat`: see
 /// [`Superblock::compat`].
 pub fn run_over(
     luns: &[(Lun, String)],
     o: &MkfsOptions,
-    (stripe, compat, settings): (bool, u64, Settings),
+    (stripe, compat, settings): (bool, u64, InitialSettings),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<MkfsSummary, MkfsError> {
+    check_lun_count(luns.len())?;
     let sizes: Vec<u64> = luns.iter().map(|(lun, _)| lun.disk.geometry().size_bytes).collect();
     let id = |n: usize| {
         let mut id = o.volume;
@@ -169,7 +187,7 @@ pub fn run_over(
     let digest = luns::write_map(&*span, o.volume, &sb, &map)?;
     // The first record makes the map valid. It also sets the level, because the first host raises that only if there is no record.
     let level = if compat & luna_format::superblock::COMPAT_NEWEST_LEVEL != 0 { cluster::FEATURE_LEVEL } else { MAP_LEVEL };
-    let settings = Settings { level: level.max(settings.level), ..settings };
+    let settings = InitialSettings { cluster: Settings { level: level.max(settings.cluster.level), ..settings.cluster }, ..settings };
     let state = MapState { version: map.version, digest, ..MapState::default() };
     write_first_record(&*span, o, &sb, settings, state)?;
     span.flush()?;
@@ -179,9 +197,10 @@ pub fn run_over(
     Ok(summary)
 }
 
-fn write_first_record(disk: &dyn Disk, o: &MkfsOptions, sb: &Superblock, settings: Settings, map: MapState) -> Result<(), LunError> {
+fn write_first_record(disk: &dyn Disk, o: &MkfsOptions, sb: &Superblock, settings: InitialSettings, map: MapState) -> Result<(), LunError> {
     let decision = Decision { text: cluster::text("mkfs"), ..Decision::new(DECIDE_NOTHING, 0, 0, 0) };
-    let record = Record { index: 1, decision, settings, map, ..Record::genesis() };
+    let retention_seconds = settings.retention_seconds.into();
+    let record = Record { index: 1, decision, settings: settings.cluster, retention_seconds, map, ..Record::genesis() };
     let at = sb.log_start + 1;
     disk.write_at(&cluster::seal_record(&record, o.volume, at).0, at * BLOCK_U64, Durability::Plain)
 }

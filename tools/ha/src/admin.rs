@@ -9,7 +9,6 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::local_time::now_ms;
-use luna_client::paste;
 use luna_client::progress::{self, Progress};
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
@@ -21,12 +20,10 @@ use std::time::{Duration, Instant};
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A running service has announced itself by then.
 const MAX_ROLL_CALL: Duration = Duration::from_secs(15);
-const MAX_START_WAIT: Duration = Duration::from_secs(300);
+const MAX_START_WAIT: Duration = Duration::from_mins(5);
 
 /// Enables HA, and waits until the services have reported their hosts and VMs.
 pub fn enable(volume: &Volume) -> Result<()> {
-    let advice = || format!("the daemon is of an earlier release; run 'luna restart {}' first", paste::path(&volume.root));
-    volume.status.on_evict.with_context(advice)?;
     volume.store.enable(volume.status.volume.slots)?;
     volume.tell(HaEvent::Enabled, "");
     progress::notice("waiting for the services of all hosts");
@@ -142,8 +139,6 @@ pub fn start(volume: &Volume, vm: &str, objections: Objections) -> Result<()> {
         ensure!(!record.is_left_alone(), "HA does not cover {shown}, because {}; start it with virsh", why_uncovered(record));
         record.request_start(actor);
         if objections == Objections::Override && record.live_hosts(&actor.members).next().is_none() {
-            // A host of release 0.5.0 goes by the drives.
-            record.drives.clear();
             record.is_forced = true;
         }
         Ok(())

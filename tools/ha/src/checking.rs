@@ -18,7 +18,7 @@ pub(crate) struct Surroundings<'a> {
     pub(crate) sites: Option<&'a Sites>,
 }
 
-/// Adds what the record knows about the drives. That is more than the history if a host had a full volume, or an earlier release.
+/// Adds what the record knows about the drives. That is more than the history if a host had a full volume.
 pub(crate) fn image_facts(keeper: &Keeper, domain: &Domain, disks: &[Disk], record: &Record) -> Facts {
     let has_missed_run = record.drives != keeper.last_drives(&domain.uuid);
     Facts {

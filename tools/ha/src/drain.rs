@@ -19,11 +19,11 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Killing virsh then cancels the migration.
-const MAX_MIGRATION_TIME: Duration = Duration::from_secs(3600);
+const MAX_MIGRATION_TIME: Duration = Duration::from_hours(1);
 /// For the records to show a migration, and for a start to finish.
 const MAX_SETTLING_TIME: Duration = Duration::from_secs(30);
 /// For a host that was just rebooted to mount the volume and start libvirt.
-const MAX_BOOT_TIME: Duration = Duration::from_secs(900);
+const MAX_BOOT_TIME: Duration = Duration::from_mins(15);
 const MAX_REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Without `shared_filesystems`, libvirt wants `--unsafe`, and then takes the images away from QEMU unless it leaves their owners alone.

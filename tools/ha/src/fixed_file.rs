@@ -6,6 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
+use luna_client::images::lost_writes;
 use serde::{Serialize, de::DeserializeOwned};
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
@@ -103,6 +104,10 @@ impl FixedFile {
         bytes.resize(COPY_BYTES, b' ');
         let is_first_valid = self.copy(0).is_some();
         let write = || -> std::io::Result<()> {
+            // Only truncation makes a file that a repair has marked as damaged readable again.
+            if !is_first_valid && lost_writes::is_marked(&self.path) {
+                self.file.set_len(0)?;
+            }
             for index in if is_first_valid { [1, 0] } else { [0, 1] } {
                 self.file.write_all_at(&bytes, (index * COPY_BYTES) as u64)?;
                 self.file.sync_data()?;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 /// The hidden command that the hook script runs.
 pub const COMMAND: &str = "ha-hook";
 /// QEMU would wait for a restarting daemon too, whose supervisor gives up after this time.
-const MAX_DAEMON_WAIT: Duration = Duration::from_secs(600);
+const MAX_DAEMON_WAIT: Duration = Duration::from_mins(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STARTED: &str = "started";
 

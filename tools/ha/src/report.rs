@@ -6,7 +6,7 @@ use crate::store::{Lack, Survey};
 use crate::volume::Volume;
 use anyhow::Result;
 use luna_client::duration::approximate;
-use luna_client::local_time::{from_unix_ms, now_ms};
+use luna_client::local_time::{at_known_time, from_unix_ms, now_ms};
 use luna_client::paste;
 use luna_client::processes::enumerate;
 use luna_client::size::human;
@@ -211,7 +211,6 @@ fn lack_text(lack: Lack, volume: &Volume) -> String {
             let root = paste::path(&volume.root);
             format!("the mount lacks the option on_evict; run 'luna restart {root} -o on_evict' there, and add it to /etc/fstab")
         }
-        Lack::CurrentDaemon => format!("its daemon is of an earlier release; run 'luna restart {}' there", paste::path(&volume.root)),
     }
 }
 
@@ -219,7 +218,7 @@ fn down_text(volume: &Volume, record: &Record, prospect: &Result<&str, Hindrance
     let outage = record.outage.as_ref().filter(|outage| outage.ended_ms.is_none());
     let lost = volume.status.lost.iter().find(|lost| lost.name == record.home && lost.at_ms > 0);
     let since_ms = outage.map(|outage| outage.began_ms).or(lost.map(|lost| lost.at_ms as i64));
-    let duration = since_ms.map(|since_ms| format!(" for {}", approximate(since_ms.abs_diff(now_ms()) / 1000))).unwrap_or_default();
+    let duration = since_ms.map_or_default(|since_ms| format!(" for {}", approximate(since_ms.abs_diff(now_ms()) / 1000)));
     let cause = last_cause(record);
     let prospect = match prospect {
         Ok(host) if volume.status.members.iter().any(|member| member.name == record.home) => format!("{host} is to start it"),
@@ -270,10 +269,9 @@ fn describe_member(volume: &Volume, survey: &Survey, name: &str) -> Host {
     if is_ready && presence.is_some_and(|presence| presence.has_unwritten_refusals) {
         problems.push("it could not start some VMs, and cannot record which; free some space on the volume".into());
     }
-    let caveat = if presence.is_some_and(|presence| presence.other_vms.is_none()) { "; its release checks no VMs in advance" } else { "" };
     let text = match presence {
         _ if is_drained => "drained".into(),
-        _ if is_ready => format!("ready, {} of {} free{caveat}", human(free_bytes), human(memory_bytes)),
+        _ if is_ready => format!("ready, {} of {} free", human(free_bytes), human(memory_bytes)),
         Some(presence) if presence.is_shutting_down => "shutting down".into(),
         _ => "not ready".into(),
     };
@@ -285,8 +283,7 @@ fn describe_hosts(volume: &Volume, survey: &Survey) -> Vec<Host> {
     let absent =
         |name: &String, text| Host { name: name.clone(), is_drained: survey.policy.drained.contains(name), text, ..Host::default() };
     let drained = survey.policy.drained.iter().map(|name| absent(name, "drained, and not mounted".into()));
-    let time_of = |at_ms: u64| from_unix_ms(at_ms as i64).filter(|_| at_ms > 0).map(|time| format!(" at {time}")).unwrap_or_default();
-    let failed = volume.status.lost.iter().map(|lost| absent(&lost.name, format!("failed{}", time_of(lost.at_ms))));
+    let failed = volume.status.lost.iter().map(|lost| absent(&lost.name, format!("failed{}", at_known_time(lost.at_ms))));
     let members = survey.cluster.members.iter().map(|name| describe_member(volume, survey, name));
     BTreeMap::from_iter(drained.chain(failed).chain(members).map(|host| (host.name.clone(), host))).into_values().collect()
 }

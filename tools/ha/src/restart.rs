@@ -14,7 +14,7 @@ use luna_ha_core::{Cause, Claim, Ending, Record, Starter, check};
 use std::time::Duration;
 
 /// Allocating and locking the memory of a large guest takes minutes.
-const START_TIMEOUT: Duration = Duration::from_secs(600);
+const START_TIMEOUT: Duration = Duration::from_mins(10);
 /// What a record or a presence has room for.
 const MAX_MESSAGE_BYTES: usize = 500;
 

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// For the guests of one priority. `libvirt-guests` then deals with those that are left.
-const MAX_SHUTDOWN_TIME: Duration = Duration::from_secs(120);
+const MAX_SHUTDOWN_TIME: Duration = Duration::from_mins(2);
 /// A guest that is still booting misses the request.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

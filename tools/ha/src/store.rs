@@ -30,7 +30,7 @@ pub(crate) struct Policy {
     /// The ID of the volume, so that a resignatured copy starts nothing.
     volume: String,
     pub(crate) drained: BTreeSet<String>,
-    /// A dead host does not get the whole failover time. Release 0.5.0 neither sets nor keeps this.
+    /// A dead host does not get the whole failover time.
     pub(crate) has_quick_restart: bool,
     /// The configured memory that a host may give to VMs, in percent of what it has. `None` is 100.
     pub(crate) overcommit_percent: Option<u32>,
@@ -46,7 +46,6 @@ pub(crate) enum Lack {
     Hook,
     LoadedHook,
     OnEvict,
-    CurrentDaemon,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +66,7 @@ pub(crate) struct Presence {
     pub(crate) has_refusals: bool,
     /// It has some, but could not write them.
     pub(crate) has_unwritten_refusals: bool,
-    /// The first few of its running domains that the records of this volume do not list. Release 0.5.0 does not say.
+    /// The first few of its running domains that the records of this volume do not list. `None` if no service has looked.
     pub(crate) other_vms: Option<Vec<String>>,
 }
 

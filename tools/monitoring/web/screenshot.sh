@@ -7,10 +7,12 @@ scratch=$(mktemp -d)
 "${LUNA_BIN:-target/debug/luna}" demo --web >"$scratch/output" &
 demo=$!
 trap 'kill "$demo" && wait "$demo"; rm -r "$scratch"' EXIT
-until url=$(grep -o 'http://.*' "$scratch/output"); do
+until token_file=$(grep -oP 'the content of \K.*(?= as the password)' "$scratch/output"); do
     kill -0 "$demo"
     sleep 1
 done
+url=$(grep -o 'http://.*' "$scratch/output")
+url=http://demo:$(<"$token_file")@${url#http://}
 
 # The requests keep the scans going while the charts fill.
 for _ in {1..23}; do

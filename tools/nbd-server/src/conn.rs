@@ -31,7 +31,7 @@ const RECEIVE: usize = 256 << 10;
 /// Initial size of the reply buffer. A full buffer is sent before all received requests are done.
 const REPLIES: usize = 256 << 10;
 /// Timeout for sending replies, and for the rest of a partly received request.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+const CLIENT_TIMEOUT: Duration = Duration::from_mins(1);
 /// Busy-poll time for the next request before sleeping. Longer than the time until a client at depth 1 sends its next request.
 const SPIN: Duration = Duration::from_micros(80);
 

@@ -28,6 +28,11 @@ pub(crate) fn execute(shared: &Shared, line: &str, local: bool) -> Result<String
             let incarnation = incarnation.parse().map_err(|_| LunError::Usage(format!("'{incarnation}' is not an incarnation")))?;
             shared.registry.fence(name, incarnation)
         }
+        ["data", offset] => {
+            let offset = offset.parse().map_err(|_| LunError::Usage(format!("'{offset}' is not an offset")))?;
+            let data = luna_lun::holes::next_data_in(&shared.file, offset);
+            Ok(format!("ok {} {}", data.start, data.end))
+        }
         ["power-cut", seed] if local => {
             let seed = seed.parse().map_err(|_| LunError::Usage(format!("'{seed}' is not a seed")))?;
             shared.power_cut(seed)
@@ -114,8 +119,8 @@ mod tests {
     /// A request that still runs, a refusal and a silence must not be reported as "cannot fence": then the cluster would rely on the lease.
     #[test]
     fn only_a_server_without_the_command_cannot_fence() {
-        let dir = std::env::temp_dir().join(format!("luna-busy-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
         let mut options = ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("nbd")));
         options.create_bytes = Some(1 << 20);
         // the fence takes longer than a handshake may, and must still get a reply
@@ -144,6 +149,5 @@ mod tests {
         drop(server);
         assert!(matches!(client_fence(&spec, "v", 1), FenceOutcome::MayStillRun(_)), "an unreachable server");
         assert!(matches!(client_fence(&LunSpec::Path(dir.join("disk")), "v", 1), FenceOutcome::CannotFence(_)), "a plain file");
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

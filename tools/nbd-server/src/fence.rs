@@ -22,6 +22,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -274,7 +275,7 @@ impl Registry {
             std::fs::rename(&spare, &self.path)?;
         }
         let parent = match self.path.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            Some(parent) if !parent.is_empty() => parent,
             _ => Path::new("."),
         };
         File::open(parent)?.sync_all()
@@ -348,7 +349,7 @@ fn write_fences(path: &Path, minimum: &BTreeMap<String, u64>) -> io::Result<()> 
     let text: String = minimum.iter().map(|(name, value)| format!("{name} {value}\n")).collect();
     // Truncating it would free its space, which a full disk does not give back. The text only grows, so an older one is not longer, except
     // after a crash.
-    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+    let mut file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     file.write_all(text.as_bytes())?;
     if file.metadata()?.len() > text.len() as u64 {
         file.set_len(text.len() as u64)?;
@@ -363,7 +364,7 @@ mod tests {
     use super::*;
     use std::os::unix::net::UnixStream;
 
-    const DRAIN: Duration = Duration::from_secs(60);
+    const DRAIN: Duration = Duration::from_mins(1);
 
     fn stream() -> Arc<Stream> {
         Arc::new(Stream::from(UnixStream::pair().unwrap().0))
@@ -375,8 +376,8 @@ mod tests {
 
     #[test]
     fn a_fence_is_stored_and_the_minimum_never_falls() {
-        let path = std::env::temp_dir().join(format!("luna-fence-{}", std::process::id()));
-        let _ = std::fs::remove_file(&path);
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         let registry = Registry::load(&path, DRAIN).unwrap();
         drop(registry.register(parse("a#3"), &stream()).ok().unwrap());
         assert_eq!(registry.fence("a", 3).unwrap(), "ok fenced a 3 drained 0");
@@ -391,15 +392,14 @@ mod tests {
         }
         std::fs::write(&path, "a x\n").unwrap();
         assert!(Registry::load(&path, DRAIN).is_err(), "the server does not start with a damaged file");
-        std::fs::remove_file(&path).unwrap();
     }
 
     /// Regression test: the server rejected the fence and continued to serve the client.
     #[test]
     fn a_fence_that_cannot_be_stored_cuts_the_client_and_is_stored_later() {
-        let path = std::env::temp_dir().join(format!("luna-fence-unsaved-{}", std::process::id()));
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         let spare = path.with_extension("new");
-        let _ = std::fs::remove_file(&path);
         let registry = Registry::load(&path, DRAIN).unwrap();
         let client = registry.register(parse("a#1"), &stream()).ok().unwrap();
         std::fs::create_dir(&spare).unwrap();
@@ -412,32 +412,28 @@ mod tests {
         drop(client);
         assert_eq!(registry.fence("a", 1).unwrap(), "ok fenced a 1 drained 0");
         assert!(Registry::load(&path, DRAIN).unwrap().register(parse("a#1"), &stream()).is_err(), "the fence is not on disk");
-        let _ = std::fs::remove_file(&spare);
-        std::fs::remove_file(&path).unwrap();
     }
 
     /// Regression test: one wrong number locked out a slot forever.
     #[test]
     fn an_implausible_incarnation_is_not_fenced() {
-        let path = std::env::temp_dir().join(format!("luna-fence-high-{}", std::process::id()));
-        let _ = std::fs::remove_file(&path);
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         let registry = Registry::load(&path, DRAIN).unwrap();
         for high in [u64::MAX, u64::MAX - 1, MAX_AHEAD + 1] {
-            assert!(matches!(registry.fence("a", high), Err(LunError::Usage(_))));
+            std::assert_matches!(registry.fence("a", high), Err(LunError::Usage(_)));
         }
         let seen = registry.register(parse("a#5000"), &stream()).ok().unwrap();
         registry.fence("a", 4999).unwrap();
         drop(seen);
         registry.fence("a", 5000 + MAX_AHEAD / 2).unwrap();
         assert!(registry.register(parse("a#5600"), &stream()).is_ok());
-        std::fs::remove_file(path.with_extension("new")).unwrap();
-        std::fs::remove_file(&path).unwrap();
     }
 
     #[test]
     fn a_fence_waits_for_running_requests() {
-        let path = std::env::temp_dir().join(format!("luna-fence-wait-{}", std::process::id()));
-        let _ = std::fs::remove_file(&path);
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         let registry = Registry::load(&path, DRAIN).unwrap();
         let ended = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -456,7 +452,6 @@ mod tests {
             assert!(ended.load(Ordering::SeqCst));
             assert!(!newer.cut.load(Ordering::SeqCst), "a newer incarnation stays connected");
         });
-        std::fs::remove_file(&path).unwrap();
     }
 
     #[test]

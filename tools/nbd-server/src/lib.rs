@@ -14,7 +14,7 @@
 //! * The reply `ok fenced` is sent only when all running requests of the fenced client have ended.
 //! * A file has only one server: it locks the file.
 //!
-//! There is no TLS and no authentication. Every machine that can connect can read, write and fence, so use a separate network.
+//! There is no TLS. A TCP client is admitted by its address or its user (see `admission`), and a Unix socket has the mode 0600.
 #![forbid(unsafe_code)]
 
 use std::fs::{File, OpenOptions as FsOptions};
@@ -32,10 +32,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FlockOperation;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
 use luna_lun::wire::DRAIN_TIMEOUT;
 use luna_lun::{LunError, LunSpec, Result, Shortage, Stream};
 
+mod admission;
 mod conn;
 mod control;
 mod fence;
@@ -45,6 +47,8 @@ mod losses;
 mod shared;
 mod volatile;
 
+use admission::Ends;
+pub use admission::{Admission, Network};
 pub use control::control_command;
 use fence::Registry;
 use shared::{Losses, STOP_CHECK, Shared, file_size};
@@ -68,7 +72,9 @@ pub struct ServeOptions {
     pub export: String,
     /// Address for NBD clients.
     pub listen: Listen,
-    /// If the file does not exist, create it as a sparse file of this size.
+    /// Who may connect over TCP.
+    pub admission: Admission,
+    /// If the file does not exist, create it as a private, sparse file of this size.
     pub create_bytes: Option<u64>,
     /// Refuse writes.
     pub read_only: bool,
@@ -97,6 +103,7 @@ impl ServeOptions {
             file: file.into(),
             export: String::new(),
             listen,
+            admission: Admission::default(),
             create_bytes: None,
             read_only: false,
             control: None,
@@ -144,7 +151,7 @@ pub fn start(options: ServeOptions) -> Result<Server> {
     // first: a script takes the socket of the LUN as the sign that the server is there
     let control = options.control.as_deref().map(bind_unix).transpose()?;
     let mut sockets = Vec::from_iter(options.control.clone());
-    let (listener, addr) = bind(&options.listen).inspect_err(|_| sockets.iter().for_each(|path| _ = std::fs::remove_file(path)))?;
+    let (listener, addr) = bind(&options).inspect_err(|_| sockets.iter().for_each(|path| _ = std::fs::remove_file(path)))?;
     let spec = match (&options.listen, addr) {
         (Listen::Unix(path), _) => LunSpec::NbdUnix { socket: path.clone(), export: options.export.clone() },
         (Listen::Tcp(wanted), addr) => {
@@ -160,6 +167,7 @@ pub fn start(options: ServeOptions) -> Result<Server> {
         size_bytes: AtomicU64::new(size),
         read_only: options.read_only,
         export: options.export,
+        admission: options.admission,
         instance,
         registry,
         volatile: options.power_cut_cache.map(VolatileCache::new),
@@ -247,7 +255,7 @@ fn refused(path: &Path, why: &str) -> LunError {
 fn open_file(options: &ServeOptions) -> Result<File> {
     let path = &options.file;
     if let (Some(size), false) = (options.create_bytes, path.exists()) {
-        let made = FsOptions::new().write(true).create_new(true).open(path).and_then(|file| {
+        let made = FsOptions::new().write(true).create_new(true).mode(0o600).open(path).and_then(|file| {
             file.set_len(size)?;
             file.sync_all()
         });
@@ -275,7 +283,7 @@ fn fence_file(options: &ServeOptions, lun: &File) -> Result<PathBuf> {
     let mut name = options.file.clone().into_os_string();
     name.push(".fence");
     let path = PathBuf::from(name);
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = path.parent().filter(|dir| !dir.is_empty()).unwrap_or(Path::new("."));
     let loses_only_fences = File::open(dir).and_then(|dir| {
         let lun = lun.metadata()?;
         let there = dir.metadata()?;
@@ -308,15 +316,22 @@ fn instance_token(file: &File) -> io::Result<String> {
     Ok(format!("luna-serve boot={} dev={} ino={} rdev={} born={born}", boot.trim(), meta.dev(), meta.ino(), meta.rdev()))
 }
 
-fn bind(listen: &Listen) -> Result<(Listener, Option<SocketAddr>)> {
-    match listen {
+fn bind(options: &ServeOptions) -> Result<(Listener, Option<SocketAddr>)> {
+    match &options.listen {
         Listen::Tcp(addr) => {
             let made = TcpListener::bind(addr).and_then(|listener| {
                 listener.set_nonblocking(true)?;
                 let addr = listener.local_addr()?;
                 Ok((Listener::Tcp(listener), Some(addr)))
             });
-            made.map_err(|error| LunError::Refused(format!("cannot listen on {addr}: {error}")))
+            let made = made.map_err(|error| LunError::Refused(format!("cannot listen on {addr}: {error}")))?;
+            if !addr.ip().to_canonical().is_loopback() && options.admission.networks.is_empty() {
+                return Err(LunError::Refused(format!(
+                    "every client of {addr} could read and write the whole LUN; name the hosts with --allow ADDRESS, or their network \
+                     as in --allow 192.0.2.0/24"
+                )));
+            }
+            Ok(made)
         }
         Listen::Unix(path) => Ok((Listener::Unix(bind_unix(path)?), None)),
     }
@@ -331,19 +346,36 @@ fn bind_unix(path: &Path) -> Result<UnixListener> {
         }
         std::fs::remove_file(path).map_err(failed)?;
     }
-    // Bind it under a temporary name, so that no client can connect before its mode is set.
+    // Bind it under a temporary name, so that it appears only when it listens. It listens only once its mode is set.
     let mut hidden = path.as_os_str().to_owned();
     hidden.push(format!(".{}", std::process::id()));
     let hidden = PathBuf::from(hidden);
-    let listener = UnixListener::bind(&hidden).map_err(failed)?;
+    let listener = bound_socket(&hidden).map_err(failed)?;
     let made = std::fs::set_permissions(&hidden, std::fs::Permissions::from_mode(0o600))
-        .and_then(|()| listener.set_nonblocking(true))
+        .and_then(|()| Ok(rustix::net::listen(&listener, libc::SOMAXCONN)?))
         .and_then(|()| std::fs::rename(&hidden, path));
     if let Err(error) = made {
         let _ = std::fs::remove_file(&hidden);
         return Err(failed(error));
     }
     Ok(listener)
+}
+
+fn bound_socket(path: &Path) -> io::Result<UnixListener> {
+    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
+    Ok(socket.into())
+}
+
+/// Serves a client, unless it has come over TCP between these ends and is not admitted.
+fn serve_admitted(shared: &Shared, stream: Stream, ends: Option<Ends>) {
+    if let Some(ends) = ends
+        && let Err(why) = shared.admission.check(&stream, ends)
+    {
+        tracing::warn!(client = %ends.client, "refused a client; {why}");
+        return;
+    }
+    conn::serve(shared, stream);
 }
 
 fn accept_loop(shared: &Arc<Shared>, listener: &Listener, control: Option<&UnixListener>, max: usize) {
@@ -359,11 +391,16 @@ fn accept_loop(shared: &Arc<Shared>, listener: &Listener, control: Option<&UnixL
             continue;
         }
         let accepted = match listener {
-            Listener::Tcp(socket) => socket.accept().map(|(stream, _)| Stream::from(stream)),
-            Listener::Unix(socket) => socket.accept().map(|(stream, _)| Stream::from(stream)),
+            Listener::Tcp(socket) => socket.accept().and_then(|(stream, client)| {
+                let server = stream.local_addr()?;
+                Ok((Stream::from(stream), Some(Ends { client, server })))
+            }),
+            Listener::Unix(socket) => socket.accept().map(|(stream, _)| (Stream::from(stream), None)),
         };
         match accepted {
-            Ok(stream) if shared.open.load(Ordering::SeqCst) < max => spawn(shared, move |shared| conn::serve(shared, stream)),
+            Ok((stream, ends)) if shared.open.load(Ordering::SeqCst) < max => {
+                spawn(shared, move |shared| serve_admitted(shared, stream, ends))
+            }
             Ok(_) => tracing::warn!(max, "too many connections; a new one was refused"),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {

@@ -112,15 +112,13 @@ mod tests {
     use luna_lun::syscall::{flush_error, force_once};
 
     /// Runs `work` with a server whose simulated cache fails when it is told to.
-    fn with_server(name: &str, work: impl FnOnce(&Server)) {
-        let dir = std::env::temp_dir().join(format!("luna-lost-{}-{name}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+    fn with_server(work: impl FnOnce(&Server)) {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
         let mut options = ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("nbd.sock")));
         (options.create_bytes, options.power_cut_cache) = (Some(1 << 20), Some(16));
         let server = start(options).unwrap();
         work(&server);
-        drop(server);
-        std::fs::remove_dir_all(dir).unwrap();
     }
 
     /// A request meets the error of the disk, and its thread does not go on yet.
@@ -132,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_flush_beside_a_failed_one_is_not_believed() {
-        with_server("beside", |server| {
+        with_server(|server| {
             let (shared, cut) = (&*server.shared, AtomicBool::new(false));
             let token = shared.instance();
             meet_error(shared);
@@ -163,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_write_without_space_loses_nothing_but_a_flush_does() {
-        with_server("space", |server| {
+        with_server(|server| {
             let (shared, cut) = (&*server.shared, AtomicBool::new(false));
             let no_space = || io::Error::from_raw_os_error(libc::ENOSPC);
             let full = shared.store(&cut, || force_once(|_| Err(no_space()), || Ok(())).map(drop));
@@ -184,7 +182,8 @@ mod tests {
 
     #[test]
     fn the_kernel_reports_no_error_of_a_good_file() {
-        let path = std::env::temp_dir().join(format!("luna-lost-{}-good", std::process::id()));
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         std::fs::write(&path, [1; 8192]).unwrap();
         let file = File::open(&path).unwrap();
         std::fs::remove_file(&path).unwrap();

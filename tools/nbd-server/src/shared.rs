@@ -11,6 +11,7 @@ use std::time::Duration;
 use luna_lun::{LunError, Result, Shortage};
 use parking_lot::Mutex;
 
+use crate::admission::Admission;
 use crate::fence::Registry;
 use crate::volatile::VolatileCache;
 
@@ -23,6 +24,7 @@ pub(crate) struct Shared {
     pub(crate) size_bytes: AtomicU64,
     pub(crate) read_only: bool,
     pub(crate) export: String,
+    pub(crate) admission: Admission,
     /// See [`instance_token`](crate::instance_token).
     pub(crate) instance: String,
     pub(crate) registry: Registry,

@@ -239,10 +239,8 @@ mod tests {
 
     const END: u64 = 1 << 20;
 
-    fn file(name: &str) -> File {
-        let path = std::env::temp_dir().join(format!("luna-volatile-{}-{name}", std::process::id()));
-        let file = File::options().read(true).write(true).create(true).truncate(true).open(&path).unwrap();
-        std::fs::remove_file(&path).unwrap();
+    fn file() -> File {
+        let file = tempfile::tempfile().unwrap();
         file.set_len(END).unwrap();
         file
     }
@@ -257,7 +255,7 @@ mod tests {
     fn a_power_failure_keeps_flushed_and_forced_data() {
         let (mut kept, mut gone, mut torn) = (0, 0, 0);
         for seed in 0..200 {
-            let (v, file) = (VolatileCache::new(1), file("cut"));
+            let (v, file) = (VolatileCache::new(1), file());
             v.write(&file, &[1; 8192], 4096, false, END).unwrap();
             v.flush(&file, END).unwrap();
             v.write(&file, &[2; 4096], 8192, false, END).unwrap();
@@ -282,7 +280,7 @@ mod tests {
 
     #[test]
     fn a_bad_block_can_be_read_when_it_is_written() {
-        let (v, file) = (VolatileCache::new(1), file("bad"));
+        let (v, file) = (VolatileCache::new(1), file());
         v.damage(3);
         let read = |at, len| v.read(&file, &mut vec![0; len], at).is_ok();
         assert_eq!([read(0, 12288), read(8192, 8192), read(16384, 4096)], [true, false, true]);
@@ -293,7 +291,7 @@ mod tests {
     /// The disk below is full. The request that empties the cache may be that of another client.
     #[test]
     fn a_cache_that_cannot_be_written_back_is_a_loss() {
-        let (v, file) = (VolatileCache::new(1), file("full"));
+        let (v, file) = (VolatileCache::new(1), file());
         let rejects = File::open(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file))).unwrap();
         v.write(&file, &[1; 4096], 0, false, END).unwrap();
         assert!(v.missed_error().is_none() && v.flush(&rejects, END).is_err() && v.missed_error().is_some());
@@ -303,7 +301,7 @@ mod tests {
 
     #[test]
     fn the_cache_is_bounded() {
-        let (v, file) = (VolatileCache::new(1), file("limit"));
+        let (v, file) = (VolatileCache::new(1), file());
         for n in 0..300 {
             v.write(&file, &[(n as u8).wrapping_add(1); 4096], (n % 4) * 4096, false, END).unwrap();
         }

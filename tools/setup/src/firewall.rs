@@ -1,13 +1,14 @@
 //! Opens ports in an active firewalld or ufw.
 //!
 //! Invariants:
-//! - A firewall is changed only if it treats all networks alike. Otherwise the ports, some of which have no authentication, might be opened
-//!   on an uplink, so the administrator gets the commands.
+//! - The ports for migrations have no authentication, so they are opened only to the addresses of members.
+//! - A firewall is changed only if it treats all networks alike, apart from those rules. Otherwise the administrator gets the commands.
 //! - firewalld is never reloaded, which would drop the rules that others have added only for now.
 
 use crate::action::Action;
 use crate::gap::Gap;
 use crate::host::Host;
+use crate::libvirt::MIGRATION_PORTS;
 use luna_control::names::PORTS;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,6 +22,8 @@ pub(crate) struct Ports {
     pub(crate) range: RangeInclusive<u16>,
     /// What happens while they are closed.
     pub(crate) why: &'static str,
+    /// The only addresses to admit, for a service that would serve anybody.
+    pub(crate) only_from: Option<Vec<IpAddr>>,
 }
 
 impl Ports {
@@ -51,6 +54,12 @@ pub(crate) struct Needs {
 }
 
 impl Needs {
+    /// The rule may be the administrator's, for hosts that are no members, so it is not removed.
+    fn add_open_to_all(&mut self, firewall: &str, range: &str, commands: &str) {
+        self.todo
+            .push(format!("{firewall} admits everybody to the migration ports {range}. Run this, and then luna setup again: {commands}"));
+    }
+
     /// No rule can be the one for the other hosts. Its commands must be in `todo`.
     fn add_blocked(&mut self, found: String, ports: &Ports) {
         let advice = "setup cannot tell which network the other hosts are on, so use the commands under 'Left to do'";
@@ -90,6 +99,15 @@ impl<'a> Zone<'a> {
         rules.filter(|rule| rule.contains(" accept") && (rule.contains(" source ") || rule.contains(" destination ")))
     }
 
+    fn treats_all_alike(self) -> bool {
+        let source_of = |rule| quoted(rule, " source address=")?.parse().ok();
+        self.selective_rules().all(|rule| source_of(rule).is_some_and(|source| rule == rich_rule(source)))
+    }
+
+    fn admits(self, source: IpAddr, ports: &Ports) -> bool {
+        self.allows(ports) || self.selective_rules().any(|rule| rule == rich_rule(source))
+    }
+
     fn allows_somebody(self, ports: &Ports) -> bool {
         let covers = |rule: &str| match (quoted(rule, " port port="), quoted(rule, " service name=")) {
             (Some(range), _) => ports.are_within(&ranges(range)),
@@ -104,12 +122,39 @@ fn quoted<'a>(rule: &'a str, key: &str) -> Option<&'a str> {
     rule.split_once(key)?.1.split('"').nth(1)
 }
 
+/// The rule that admits a member to the ports for migrations, as firewalld prints it.
+fn rich_rule(source: IpAddr) -> String {
+    let family = if source.is_ipv4() { "ipv4" } else { "ipv6" };
+    let (first, last) = MIGRATION_PORTS.into_inner();
+    format!(r#"rule family="{family}" source address="{source}" port port="{first}-{last}" protocol="tcp" accept"#)
+}
+
+fn admit_in_firewalld(now: Zone<'_>, saved: Zone<'_>, sources: &[IpAddr], ports: &Ports, needs: &mut Needs) {
+    let range = ports.written('-');
+    if now.values("ports:").chain(saved.values("ports:")).any(|open| open == range) {
+        let remove = format!("--remove-port={range}");
+        needs.add_open_to_all("firewalld", &range, &format!("firewall-cmd {remove}; firewall-cmd --permanent {remove}"));
+    }
+    for source in sources {
+        let add = format!("--add-rich-rule={}", rich_rule(*source));
+        let mut actions =
+            Vec::from_iter((!saved.admits(*source, ports)).then(|| Action::run(&["firewall-cmd", "--quiet", "--permanent", &add])));
+        actions.extend((!now.admits(*source, ports)).then(|| Action::run(&["firewall-cmd", "--quiet", &add])));
+        let found = format!("firewalld blocks {range} for the member at {source}");
+        needs.gaps.extend((!actions.is_empty()).then(|| Gap::new("firewall", found, ports.why, actions)));
+    }
+}
+
 fn firewalld(runtime: &[Zone<'_>], permanent: &[Zone<'_>], ports: &Ports, needs: &mut Needs) {
     let range = ports.written('-');
     let add = format!("--add-port={range}");
     if let ([now], [saved]) = (runtime, permanent)
-        && now.selective_rules().chain(saved.selective_rules()).next().is_none()
+        && now.treats_all_alike()
+        && saved.treats_all_alike()
     {
+        if let Some(sources) = &ports.only_from {
+            return admit_in_firewalld(*now, *saved, sources, ports, needs);
+        }
         let mut actions = Vec::from_iter((!saved.allows(ports)).then(|| Action::run(&["firewall-cmd", "--quiet", "--permanent", &add])));
         actions.extend((!now.allows(ports)).then(|| Action::run(&["firewall-cmd", "--quiet", &add])));
         let found = format!("firewalld blocks {range} in its only zone, {}", now.name());
@@ -120,6 +165,13 @@ fn firewalld(runtime: &[Zone<'_>], permanent: &[Zone<'_>], ports: &Ports, needs:
     if closed.is_empty() {
         return;
     }
+    let add = match ports.only_from {
+        Some(_) => format!(
+            "--add-rich-rule='rule family=ipv4 source address=MEMBER port port={} protocol=tcp accept'",
+            range.trim_end_matches("/tcp")
+        ),
+        None => add,
+    };
     needs.todo.push(format!(
         "firewalld closes {range} in these zones: {}. If the other hosts are in one of them, run: firewall-cmd --zone=ZONE {add}; \
          firewall-cmd --permanent --zone=ZONE {add}",
@@ -174,6 +226,13 @@ impl<'a> Rule<'a> {
         has_source || self.has_address() || self.to.contains(" on ")
     }
 
+    /// The address that this rule admits to the ports for migrations, if it has the form that setup gives it.
+    fn member(&self) -> Option<IpAddr> {
+        let (first, last) = MIGRATION_PORTS.into_inner();
+        let is_own = self.allows && self.to.trim_end_matches(" (v6)") == format!("{first}:{last}/tcp");
+        if is_own { self.from.parse().ok() } else { None }
+    }
+
     fn allows_every_port(&self) -> bool {
         let has_only_address = self.has_address() && self.to.split_whitespace().nth(1).is_none_or(|next| next == "on");
         self.allows && (self.to.starts_with("Anywhere") || has_only_address)
@@ -182,12 +241,19 @@ impl<'a> Rule<'a> {
 
 /// The first rule for a port decides. A rule for only some sources counts, because somebody has chosen those. Only IPv4 is examined.
 fn ufw(status: &str, ports: &Ports, needs: &mut Needs) {
-    let rules = Vec::from_iter(status.lines().filter(|line| !line.contains(" on lo ")).filter_map(Rule::parse));
+    let mut rules = Vec::from_iter(status.lines().filter(|line| !line.contains(" on lo ")).filter_map(Rule::parse));
+    let admitted = Vec::from_iter(rules.iter().filter_map(Rule::member));
+    rules.retain(|rule| rule.member().is_none());
+    let strangers = ports.only_from.as_ref().map(|sources| Vec::from_iter(sources.iter().filter(|source| !admitted.contains(source))));
     let verdict = |port| rules.iter().find(|rule| rule.is_for_ipv4() && rule.names(port)).map(|rule| rule.allows);
     let verdicts = Vec::from_iter(ports.range.clone().map(verdict));
     let range = ports.written(':');
     let found = format!("ufw has no rule that allows {range}");
-    if verdicts.contains(&Some(false)) {
+    if strangers.is_some() && rules.iter().any(|rule| rule.allows && rule.to == range && rule.from == "Anywhere") {
+        needs.add_open_to_all("ufw", &range, &format!("ufw delete allow {range}"));
+    } else if strangers.as_ref().is_some_and(Vec::is_empty) && !admitted.is_empty() {
+        // Each member has its rule.
+    } else if verdicts.contains(&Some(false)) {
         needs.gaps.push(Gap::conflict("firewall", found, ports.why, "delete the rule that denies these ports; see 'ufw status numbered'"));
     } else if status.contains("allow (incoming)") || !verdicts.contains(&None) {
         // They are open.
@@ -199,6 +265,12 @@ fn ufw(status: &str, ports: &Ports, needs: &mut Needs) {
         ));
         if !rules.iter().any(Rule::allows_every_port) {
             needs.add_blocked(found, ports);
+        }
+    } else if let Some(strangers) = strangers {
+        for source in strangers.iter().map(ToString::to_string) {
+            let allow =
+                Action::run(&["ufw", "allow", "from", &source, "to", "any", "port", range.trim_end_matches("/tcp"), "proto", "tcp"]);
+            needs.gaps.push(Gap::new("firewall", format!("{found} for the member at {source}"), ports.why, vec![allow]));
         }
     } else {
         needs.gaps.push(Gap::new("firewall", found, ports.why, vec![Action::run(&["ufw", "allow", &range])]));
@@ -220,7 +292,7 @@ pub(crate) fn needs(host: &Host, wanted: &[Ports]) -> Needs {
 mod tests {
     use super::*;
 
-    const LUNA: Ports = Ports { range: PORTS, why: "" };
+    const LUNA: Ports = Ports { range: PORTS, why: "", only_from: None };
 
     #[derive(Debug, PartialEq, Eq)]
     enum Outcome {
@@ -286,6 +358,46 @@ mod tests {
             ufw(&format!("Default: deny (incoming), allow (outgoing)\n{rules}"), &LUNA, &mut needs);
             assert_eq!(outcome(&needs), expected, "{rules}");
         }
+    }
+
+    fn migration() -> Ports {
+        Ports { range: MIGRATION_PORTS, why: "", only_from: Some(vec![[192, 0, 2, 1].into(), [192, 0, 2, 2].into()]) }
+    }
+
+    fn commands(needs: &Needs) -> Vec<String> {
+        needs.gaps.iter().flat_map(Gap::actions).flat_map(Action::lines).collect()
+    }
+
+    #[test]
+    fn firewalld_admits_only_members_to_migrations() {
+        let needs_of = |lines: &str, ports: &Ports| {
+            let listing = format!("public (default, active)\n  {lines}\n");
+            let zones = Zone::in_use(&listing, "public");
+            let mut needs = Needs::default();
+            firewalld(&zones, &zones, ports, &mut needs);
+            needs
+        };
+        let first = "rich rules: \n\trule family=\"ipv4\" source address=\"192.0.2.1\" port port=\"49152-49215\" protocol=\"tcp\" accept";
+        let added = commands(&needs_of(first, &migration()));
+        assert!(added.len() == 2 && added.iter().all(|line| line.contains("source address=\"192.0.2.2\"")), "{added:?}");
+        assert_eq!(outcome(&needs_of(first, &LUNA)), Outcome::Changed, "the rule of an earlier run is no policy of the administrator");
+        assert_eq!(outcome(&needs_of("ports: ", &Ports { only_from: Some(Vec::new()), ..migration() })), Outcome::Open);
+        assert!(needs_of("ports: 49152-49215/tcp", &migration()).todo[0].contains("--remove-port=49152-49215/tcp"));
+    }
+
+    #[test]
+    fn ufw_admits_only_members_to_migrations() {
+        let needs_of = |rules: &str, ports: &Ports| {
+            let mut needs = Needs::default();
+            ufw(&format!("Default: deny (incoming), allow (outgoing)\n{rules}"), ports, &mut needs);
+            needs
+        };
+        let first = "49152:49215/tcp   ALLOW IN   192.0.2.1";
+        let added = commands(&needs_of(first, &migration()));
+        assert!(added.len() == 1 && added[0].contains("ufw allow from 192.0.2.2 to any port 49152:49215 proto tcp"), "{added:?}");
+        assert_eq!(outcome(&needs_of(first, &LUNA)), Outcome::Changed);
+        assert_eq!(outcome(&needs_of(&format!("{first}\n49152:49215/tcp   ALLOW IN   192.0.2.2"), &migration())), Outcome::Open);
+        assert!(needs_of("49152:49215/tcp   ALLOW IN   Anywhere", &migration()).todo[0].contains("ufw delete allow 49152:49215/tcp"));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use crate::gap::Goal;
 use anyhow::{Result, bail, ensure};
-use luna_client::fstab::{self, split_options};
+use luna_client::fstab::{self, fields, split_options};
 use luna_client::mounts;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -61,11 +61,6 @@ pub fn resolved(dir: &Path) -> Result<PathBuf> {
     mounts::absolute(&real.unwrap_or(dir))
 }
 
-fn fields(line: &[u8]) -> Vec<&[u8]> {
-    let all = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
-    all.take_while(|field| !field.starts_with(b"#")).collect()
-}
-
 fn has_mount_point(line: &[u8], dir: &Path) -> bool {
     let Some(named) = fields(line).get(1).map(|field| mounts::unescape(field)) else { return false };
     let named = Path::new(OsStr::from_bytes(&named));
@@ -83,7 +78,7 @@ pub(crate) fn edit(text: &[u8], goal: &Goal, needed: &[String], is_volume: &dyn 
         [] => append(text, goal, needed, is_volume),
         [index] => {
             let place = format!("line {} of /etc/fstab", index + 1);
-            if let Some(error) = fstab::syntax_error(&String::from_utf8_lossy(&lines[index])) {
+            if let Some(error) = fstab::syntax_error(&lines[index]) {
                 bail!("{place} is for {shown}, but {error}");
             }
             let entry = fstab::parse(&lines[index]).pop().filter(|entry| is_volume(&entry.source.to_string_lossy()));
@@ -122,7 +117,8 @@ fn require_agreement(options: &[String], goal: &Goal, place: &str) -> Result<()>
 
 fn with_options(line: &[u8], added: &str) -> Vec<u8> {
     let fields = fields(line);
-    let (last, separator) = if fields.len() > 3 { (fields[3], ",") } else { (fields[2], " ") };
+    let has_options = fields.get(3).is_some_and(|field| !field.starts_with(b"#"));
+    let (last, separator) = if has_options { (fields[3], ",") } else { (fields[2], " ") };
     let end = last.as_ptr_range().end.addr() - line.as_ptr().addr();
     [&line[..end], separator.as_bytes(), added.as_bytes(), &line[end..]].concat()
 }
@@ -136,7 +132,7 @@ fn append(text: &[u8], goal: &Goal, needed: &[String], is_volume: &dyn Fn(&str) 
     let is_kept = |option: &&String| goal.options.iter().all(|wanted| subject(wanted) != subject(option));
     let mut options = Vec::from_iter(goal.options.iter().chain(running.filter(is_kept)).cloned());
     require_agreement(&options, goal, "the new line of /etc/fstab")?;
-    complete(&mut options, &[&["discard".to_owned()], needed].concat());
+    complete(&mut options, needed);
     let separator = if text.is_empty() || text.ends_with(b"\n") { "" } else { "\n" };
     let added = format!("{separator}{}\n", line(&goal.source, &goal.dir, &options));
     Ok(Edit { text: [text, added.as_bytes()].concat(), source: goal.source.clone(), options })
@@ -163,7 +159,7 @@ mod tests {
 
     #[test]
     fn a_new_line_follows_whatever_the_file_has() {
-        let line = format!("{START} luna discard,_netdev,on_evict=/s 0 0\n");
+        let line = format!("{START} luna _netdev,on_evict=/s 0 0\n");
         let commented = format!("  #{line}");
         for (text, separator) in [(&b""[..], ""), (b"# Gr\xf6\xdfe\r\n/dev/a / ext4", "\n"), (commented.as_bytes(), "")] {
             assert_eq!(edited(text, &goal("")).unwrap(), [text, separator.as_bytes(), line.as_bytes()].concat());

@@ -2,6 +2,7 @@
 
 use crate::action::Action;
 use serde::Serialize;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// One volume on this host.
@@ -28,6 +29,8 @@ pub struct Mounted {
     pub options: Vec<String>,
     /// The names of all hosts that have the volume mounted.
     pub members: Vec<String>,
+    /// The addresses from which the other members may connect to this host.
+    pub peers: Vec<IpAddr>,
     /// The addresses of all LUNs of the volume, which only a mount knows.
     pub luns: Vec<String>,
 }

@@ -207,9 +207,7 @@ mod tests {
         assert!(gaps(&host, &paths).is_empty());
         write(&host, "nvme0c0n1/device/transport", "tcp");
         write(&host, DISCOVERY_CONF, "# --transport=<trtype> --traddr=<traddr>");
-        assert!(
-            matches!(&gaps(&host, &paths)[0].remedy, Remedy::Conflict(advice) if advice.contains("--transport=tcp --traddr=192.0.2.1 "))
-        );
+        std::assert_matches!(&gaps(&host, &paths)[0].remedy, Remedy::Conflict(advice) if advice.contains("--transport=tcp --traddr=192.0.2.1 "));
         for (line, is_doubtful) in [("--transport=tcp --traddr=192.0.2.10", true), ("-t tcp -a 192.0.2.1", false)] {
             write(&host, DISCOVERY_CONF, line);
             assert!(gaps(&host, &paths).is_empty());

@@ -30,18 +30,19 @@ pub struct Plan {
     pub options: Vec<String>,
 }
 
-fn firewall_needs(host: &Host, options: &[String]) -> Needs {
+fn firewall_needs(host: &Host, goal: &Goal, options: &[String]) -> Needs {
     let why = "the hosts send their messages through the LUN, which is much slower";
     let address = options.iter().rev().find_map(|option| option.strip_prefix("listen="));
     let port = address.and_then(|text| address::parse_without_dns(text, (Ipv4Addr::UNSPECIFIED, 0)).ok()).map(|address| address.port());
-    let mut ports =
-        Vec::from_iter(host.has_libvirt().then_some(Ports { range: libvirt::MIGRATION_PORTS, why: "no VM can migrate to this host" }));
+    let peers = goal.mounted.as_ref().map_or_default(|mounted| mounted.peers.clone());
+    let migration = Ports { range: libvirt::MIGRATION_PORTS, why: "no VM can migrate to this host", only_from: Some(peers) };
+    let mut ports = Vec::from_iter(host.has_libvirt().then_some(migration));
     if port != Some(0) {
-        ports.insert(0, Ports { range: port.map_or(PORTS, |port| port..=port), why });
+        ports.insert(0, Ports { range: port.map_or(PORTS, |port| port..=port), why, only_from: None });
         return firewall::needs(host, &ports);
     }
     let mut needs = firewall::needs(host, &ports);
-    if !firewall::needs(host, &[Ports { range: RANDOM_PORTS, why }]).gaps.is_empty() {
+    if !firewall::needs(host, &[Ports { range: RANDOM_PORTS, why, only_from: None }]).gaps.is_empty() {
         let advice = format!("give the mount option listen= a port, such as {}", PORTS.start());
         needs.gaps.push(Gap::conflict("firewall", "the mount takes a random port, which the firewall blocks", why, advice));
     }
@@ -112,15 +113,15 @@ impl Plan {
         }
     }
 
-    fn open_firewall(&mut self, host: &Host, options: &[String]) {
-        let Needs { gaps, todo } = firewall_needs(host, options);
+    fn open_firewall(&mut self, host: &Host, goal: &Goal, options: &[String]) {
+        let Needs { gaps, todo } = firewall_needs(host, goal, options);
         self.gaps.extend(gaps);
         self.todo.extend(todo);
     }
 
     fn mount_by_unit(&mut self, host: &Host, goal: &Goal, unit: &str) -> Result<()> {
         ensure!(goal.options.is_empty(), "the unit {unit} mounts the volume, so set its options with 'systemctl edit'");
-        self.open_firewall(host, goal.running_options());
+        self.open_firewall(host, goal, goal.running_options());
         if goal.mounted.is_none() {
             self.gaps.push(mounting::first_mount(goal, Action::run(&["systemctl", "start", unit]))?);
         }
@@ -129,16 +130,14 @@ impl Plan {
 
     fn mount_by_fstab(&mut self, host: &Host, goal: &Goal, lacking: &dyn Fn(&[String]) -> Result<Vec<String>>) -> Result<()> {
         let before = luna_client::fstab::read_text()?;
-        // Earlier releases, to which a host may return, know the option only with its program.
-        let default_program = || format!("on_evict={}", luna_client::system::stop_vms().display());
-        let on_evict = goal.running_on_evict().map_or_else(default_program, String::from);
+        let on_evict = goal.running_on_evict().unwrap_or("on_evict").to_owned();
         // Without systemd, nothing would mount a line with noauto.
         let boot_options = if host.has_systemd() { &BOOT_OPTIONS[..] } else { &["_netdev"] };
         let needed = Vec::from_iter(boot_options.iter().map(ToString::to_string).chain([on_evict, goal.default_resume().into()]));
         let is_volume = |source: &str| source == goal.source || find::lun(source).is_ok_and(|lun| find::is_same_volume(&lun, &goal.lun));
         let Edit { text: after, source, options } = fstab::edit(&before, goal, &needed, &is_volume)?;
         let lacking = lacking(&options)?;
-        self.open_firewall(host, &options);
+        self.open_firewall(host, goal, &options);
         self.options = options;
         if after == before {
             self.gaps.extend(systemd::outdated_units(host));

@@ -10,6 +10,7 @@ use crate::gap::{Gap, Goal, Need};
 use crate::host::Host;
 use anyhow::{Result, bail, ensure};
 use luna_client::manual::page;
+use luna_guests::storage_config::{self, Section};
 use std::path::Path;
 
 /// Where the package `luna-proxmox` puts the plugin.
@@ -19,7 +20,7 @@ pub const PLUGIN: &str = "usr/share/perl5/PVE/Storage/Custom/LunaPlugin.pm";
 const DIRECTORY_OPTIONS: [&str; 6] = ["--is_mountpoint", "yes", "--shared", "1", "--preallocation", "off"];
 
 /// A section of `storage.cfg`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Storage {
     /// Its type, such as `luna` or `dir`.
     pub kind: String,
@@ -82,24 +83,16 @@ pub(crate) fn check(host: &Host, goal: &Goal) -> Result<()> {
 
 /// All storages of the cluster.
 pub fn storages(host: &Host) -> Vec<Storage> {
-    let mut all: Vec<Storage> = Vec::new();
-    for line in host.text("etc/pve/storage.cfg").lines().filter(|line| !line.trim_start().starts_with('#')) {
-        if !line.starts_with(char::is_whitespace) {
-            all.extend(line.split_once(':').map(|(kind, id)| Storage { kind: kind.into(), id: id.trim().into(), ..Storage::default() }));
-            continue;
-        }
-        let Some(storage) = all.last_mut() else { continue };
-        let (key, value) = line.trim().split_once(char::is_whitespace).unwrap_or((line.trim(), ""));
-        match key {
-            "path" => storage.path = value.trim().into(),
-            "nodes" => storage.nodes = value.trim().into(),
-            "disable" => storage.is_disabled = value.trim() != "0",
-            "shared" => storage.is_shared = value.trim() != "0",
-            "is_mountpoint" => storage.mount_point = value.trim().into(),
-            _ => {}
-        }
-    }
-    all
+    let storage = |section: &Section<'_>| Storage {
+        kind: section.kind.into(),
+        id: section.id.into(),
+        path: section.get("path").unwrap_or_default().into(),
+        nodes: section.get("nodes").unwrap_or_default().into(),
+        is_disabled: section.is_set("disable"),
+        is_shared: section.is_set("shared"),
+        mount_point: section.get("is_mountpoint").unwrap_or_default().into(),
+    };
+    storage_config::parse(&host.text("etc/pve/storage.cfg")).iter().map(storage).collect()
 }
 
 /// The other nodes of the cluster that have not mounted the volume.

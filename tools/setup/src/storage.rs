@@ -151,7 +151,7 @@ mod tests {
             queueing(&host, "36001").unwrap()
         };
         let own = "multipaths {\r\n\tmultipath {\r\n\t\tno_path_retry \"12\" # vendor\r\n\t\twwid\t36001\r\n\t}\r\n}";
-        assert!(matches!(gap_with(own).remedy, Remedy::Conflict(_)));
+        std::assert_matches!(gap_with(own).remedy, Remedy::Conflict(_));
         for config in ["", "overrides {\n no_path_retry fail\n}", &own.replace("36001", "360012"), &own.replace("\tno_", "#no_")] {
             assert!(matches!(gap_with(config).actions(), [Action::Write { .. }, Action::Run(_)]), "{config}");
         }

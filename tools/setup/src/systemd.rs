@@ -56,7 +56,7 @@ impl Host {
 
     /// The name of an enabled `luna@` service or mount unit for this directory, and the text of the files that can set its options.
     pub fn mounting_unit(&self, dir: &Path) -> Option<(String, String)> {
-        let mounts_dir = |name: &String| match name.strip_prefix("luna@").and_then(|rest| rest.strip_suffix(".service")) {
+        let mounts_dir = |name: &String| match name.strip_circumfix("luna@", ".service") {
             Some(instance) => Path::new("/srv").join(unit_path(instance)) == dir,
             None => name.strip_suffix(".mount").is_some_and(|path| Path::new("/").join(unit_path(path)) == dir),
         };
@@ -80,7 +80,7 @@ pub fn unit_instance(dir: &Path) -> String {
         b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b':' | b'_' => char::from(*byte).to_string(),
         _ => format!("\\x{byte:02x}"),
     };
-    real.strip_prefix("/").unwrap_or(&real).as_os_str().as_encoded_bytes().iter().enumerate().map(escape).collect()
+    real.trim_prefix("/").as_os_str().as_encoded_bytes().iter().enumerate().map(escape).collect()
 }
 
 /// The path that systemd has escaped as this part of a unit name. See systemd.unit(5).
@@ -93,7 +93,7 @@ fn unit_path(escaped: &str) -> PathBuf {
         bytes.extend(u8::from_str_radix(digits, 16));
         bytes.extend(rest.bytes());
     }
-    String::from_utf8_lossy(&bytes).into_owned().into()
+    String::from_utf8_lossy_owned(bytes).into()
 }
 
 /// Whether a file has changed since a program has read it. A time in the future shows nothing.

@@ -132,7 +132,7 @@ impl FileIo {
     }
 
     /// Frees the unwritten rest of rounded allocations before a snapshot, while applications write the file. This only saves space, so it
-    /// never waits for another host or for a metadata pause to end, and it ends when `should_continue` returns false.
+    /// never waits for another host or for a freeze to end, and it ends when `should_continue` returns false.
     pub(crate) fn free_rounding(&self, inode: &Arc<OpenInode>, should_continue: &dyn Fn() -> bool) -> Result<(), FsError> {
         // A guest that keeps writing must not keep this going.
         let mut steps_left = inode.ahead.0.lock().rounded.len().div_ceil(CHUNKS_PER_STEP);
@@ -201,7 +201,7 @@ mod tests {
 
     /// Bytes of the blocks that a file has.
     fn used(fs: &Fs, ino: Ino) -> u64 {
-        assert!(fs.pool.drain(Duration::from_secs(60)));
+        assert!(fs.pool.drain(Duration::from_mins(1)));
         fs.run(|tx| inode::get(tx, ino)).expect("inode").blocks * BLOCK_U64
     }
 

@@ -29,9 +29,15 @@ impl FileIo {
     /// Writes data of file `ino` to byte `at`, and waits for the LUN, but not for space on it.
     pub(in crate::file) fn write_at(&self, ino: Ino, at: u64, data: &[u8], durability: Durability) -> Result<(), FsError> {
         let written = self.volume.disk.write_at_once(data, at, durability);
-        // Even a failed write may have left part of its data in the LUN's cache.
-        self.volume.note_data_write_of(ino);
+        self.note_write_of(ino, durability, written.is_ok());
         Ok(written?)
+    }
+
+    /// Makes the next fsync of the file flush the LUN, unless this write is durable. Even a failed one may have left data in the cache.
+    pub(in crate::file) fn note_write_of(&self, ino: Ino, durability: Durability, has_succeeded: bool) {
+        if durability == Durability::Plain || !has_succeeded {
+            self.volume.note_data_write_of(ino);
+        }
     }
 
     /// Like [`Self::write_at`], whole blocks to allocated runs.
@@ -46,10 +52,16 @@ impl FileIo {
     }
 
     /// Like [`Self::write_runs`], for runs that may be many and short.
-    pub(in crate::file) fn write_runs_concurrently(&self, ino: Ino, runs: &[Run], mut data: &[u8]) -> Result<(), FsError> {
+    pub(in crate::file) fn write_runs_concurrently(
+        &self,
+        ino: Ino,
+        runs: &[Run],
+        mut data: &[u8],
+        durability: Durability,
+    ) -> Result<(), FsError> {
         // One or two runs are not worth a copy of the data, and a quick LUN is not worth other threads.
-        if runs.len() <= 2 || self.volume.disk.is_quick(Durability::Plain) {
-            return self.write_runs(ino, runs, data, Durability::Plain);
+        if runs.len() <= 2 || self.volume.disk.is_quick(durability) {
+            return self.write_runs(ino, runs, data, durability);
         }
         let mut writes = Vec::with_capacity(runs.len());
         for run in runs {
@@ -60,8 +72,8 @@ impl FileIo {
             writes.push((at * BLOCK_U64, copy));
             data = later;
         }
-        let written = self.volume.write_in_parallel(writes, Durability::Plain);
-        self.volume.note_data_write_of(ino);
+        let written = self.volume.write_in_parallel(writes, durability);
+        self.note_write_of(ino, durability, written.is_ok());
         written
     }
 

@@ -201,6 +201,7 @@ impl FileIo {
         new.is_set.set(true);
         if size == 0 {
             self.losses.forget(inode.ino);
+            inode.is_damaged.store(false, Ordering::Release);
         }
         if size <= old.size && !old.is_inline {
             if !leave_if_no_space(inode, self.free_past_end(inode, access, wait))? {
@@ -315,7 +316,7 @@ impl FileIo {
     pub(crate) fn clear_up_to(&self, inode: &Arc<OpenInode>, access: &InodeAccess, upto: u64) -> Result<(), FsError> {
         let mapping = self.map_range(inode, access, 0, 1)?;
         let is_clear = mapping.is_inline || self.zero_gap(inode, access, mapping.size, upto, Wait::Yes)?;
-        if is_clear { Ok(()) } else { Err(FsError::WouldBlock) }
+        is_clear.ok_or(FsError::WouldBlock)
     }
 
     /// Extends the file to `end`, if it is shorter.

@@ -41,7 +41,7 @@ fn is_seek(run: &Run, next: &Run) -> bool {
 
 /// The seeks between the runs of one window.
 pub(in crate::file) fn count_seeks(runs: &[Run]) -> usize {
-    runs.windows(2).filter(|pair| is_seek(&pair[0], &pair[1])).count()
+    runs.array_windows().filter(|[left, right]| is_seek(left, right)).count()
 }
 
 /// Surveys whole windows of a file, from number `first_window` on, as far as one transaction should read.

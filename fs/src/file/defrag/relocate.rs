@@ -197,7 +197,7 @@ impl FileIo {
         if exclusive.number() != next_number && !self.disabled.contains(Rule::AbandonInterruptedMove) {
             return Ok(Relocated::default());
         }
-        // Applications are waiting, so this must wait neither for another host nor for a metadata pause to end.
+        // Applications are waiting, so this must wait neither for another host nor for a freeze to end.
         self.switch(inode, access, &tracking, (&copies, prepared), Wait::ForLun)
     }
 

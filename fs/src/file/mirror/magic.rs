@@ -2,32 +2,18 @@
 
 use luna_sys::shared_memory::Record;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// The layout of release 0.4.0. The ring is empty during `luna restart`, so a downgrade always finds this one.
-const BASIC: u64 = u64::from_le_bytes(*b"LUNAMIR1");
-/// The ring may also have buffered appends and changes of attributes.
-const EXTENDED: u64 = u64::from_le_bytes(*b"LUNAMIR2");
+const MAGIC: u64 = u64::from_le_bytes(*b"LUNAMIR2");
+/// What 0.7.0 writes for the same layout while its ring has no buffered appends and no changes of attributes.
+const PLAIN_RING_MAGIC: u64 = u64::from_le_bytes(*b"LUNAMIR1");
 
-pub(super) struct Magic(Arc<Record>);
-
-impl Magic {
-    /// Accepts new memory, and both layouts.
-    pub(super) fn open(header: Arc<Record>) -> io::Result<Self> {
-        match header.words()[0].compare_exchange(0, BASIC, SeqCst, SeqCst) {
-            Ok(_) | Err(BASIC | EXTENDED) => Ok(Self(header)),
-            Err(_) => Err(io::Error::other("another version of Luna has written the state of the option 'resume'")),
-        }
+/// Accepts new memory, and a mirror with the layout of this release.
+pub(super) fn stamp(header: &Record) -> io::Result<()> {
+    let word = &header.words()[0];
+    if !matches!(word.load(SeqCst), 0 | MAGIC | PLAIN_RING_MAGIC) {
+        return Err(io::Error::other("another version of Luna has written the state of the option 'resume'"));
     }
-
-    /// Call it before an entry of the extended layout becomes valid.
-    pub(super) fn set_extended(&self) {
-        self.0.words()[0].store(EXTENDED, SeqCst);
-    }
-
-    /// Call it when the ring has no valid entry.
-    pub(super) fn set_basic(&self) {
-        self.0.words()[0].store(BASIC, SeqCst);
-    }
+    word.store(MAGIC, SeqCst);
+    Ok(())
 }

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - The process may be killed between any two instructions, so every change takes effect through a single store.
-//! - `luna restart` passes the memory to another release. A change of its layout needs a new [`Magic`].
+//! - `luna restart` passes the memory to another release. A change of its layout needs a new [`magic`] number.
 
 pub(crate) mod attributes;
 mod magic;
@@ -14,12 +14,10 @@ pub(crate) mod ring;
 pub(crate) mod table;
 
 use luna_sys::shared_memory::{self, Record, SharedMemory, record_bytes};
-use magic::Magic;
 use parking_lot::Mutex;
 use ring::{ENTRY_BYTES, Ring};
 use std::fs::File;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use table::Table;
 
@@ -49,7 +47,7 @@ enum Word {
 
 /// The mirror of one mount.
 pub struct Mirror {
-    header: Arc<Record>,
+    header: Record,
     notes: Mutex<[Record; 2]>,
     pub(crate) ring: Ring,
     pub(crate) table: Mutex<Table>,
@@ -95,10 +93,10 @@ impl Mirror {
     /// It has the layout of another release.
     pub fn open_with(file: &File, capacity: Capacity) -> io::Result<Self> {
         let mut memory = SharedMemory::map(file)?;
-        let header = Arc::new(memory.take(0)?);
-        let magic = Magic::open(Arc::clone(&header))?;
+        let header = memory.take(0)?;
+        magic::stamp(&header)?;
         let notes = Mutex::new([memory.take(capacity.note_bytes)?, memory.take(capacity.note_bytes)?]);
-        let ring = Ring::new(&mut memory, capacity.ring_entries, magic)?;
+        let ring = Ring::new(&mut memory, capacity.ring_entries)?;
         Ok(Self { header, notes, ring, table: Mutex::new(Table::new(&mut memory, capacity.table_entries)?) })
     }
 
@@ -176,38 +174,5 @@ impl Mirror {
         note.data_mut()[..bytes.len()].copy_from_slice(bytes);
         note.words()[0].store(bytes.len() as u64, SeqCst);
         self.word(Word::ValidNote).store(unused, SeqCst);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::attributes::AttributeChange;
-    use super::ring::Origin;
-    use super::*;
-    use crate::metadata::attribute_history::Attributes;
-    use luna_format::inode::Inode;
-
-    #[test]
-    fn release_0_4_0_accepts_a_mirror_only_while_it_understands_all_entries() {
-        let mirror = Mirror::open(&Mirror::create().expect("memory")).expect("mirror");
-        let is_accepted = || mirror.header.load()[0].to_le_bytes() == *b"LUNAMIR1";
-        let ring = &mirror.ring;
-        let origin = Origin { ino: 7, generation: 1, time_ns: 1 };
-        ring.publish(ring.draft_write(0, b"written").expect("room"), origin, &1.into());
-        assert!(is_accepted());
-
-        let buffered = ring.publish_buffered(ring.draft_buffered(7, b"buffered").expect("room"), origin).collect();
-        ring.trim(1);
-        assert!(!is_accepted());
-        ring.assign_batch(buffered, &2.into());
-        assert!(!is_accepted());
-        ring.trim(2);
-        assert!(is_accepted());
-
-        let new = Attributes::of(&Inode::empty());
-        assert!(ring.publish_attributes(&AttributeChange { new, earlier: [new; 3], sets_mtime: false }, origin, 3));
-        assert!(!is_accepted());
-        ring.trim(3);
-        assert!(is_accepted());
     }
 }

@@ -183,6 +183,13 @@ impl FileIo {
         GivenUp::Lost
     }
 
+    /// The next daemon would not know that the present handles of this file must fail.
+    pub(crate) fn exclude_handles_from_resume(&self, ino: Ino) {
+        if let Some(mirror) = self.mirror.get() {
+            note_lost_appends(mirror, ino);
+        }
+    }
+
     /// Whether a change of this file's attributes may go into the ring instead of waiting for the journal.
     ///
     /// Another host makes such an entry unrepeatable by any change of the inode (`attributes.rs`). So the ring takes only the changes of a

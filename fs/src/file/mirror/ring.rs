@@ -5,7 +5,6 @@
 //! been written, so it counts until then.
 
 use super::attributes::AttributeChange;
-use super::magic::Magic;
 use luna_format::Ino;
 use luna_journal::Sequence;
 use luna_sys::shared_memory::{Record, SharedMemory};
@@ -43,7 +42,7 @@ pub(crate) struct Change {
     pub(crate) generation: u64,
     pub(crate) range: Range<u64>,
     pub(crate) content: Content,
-    /// When it was made. Release 0.4.0 does not record that.
+    /// When it was made.
     pub(crate) time_ns: Option<i64>,
 }
 
@@ -79,7 +78,6 @@ struct Records {
     published: VecDeque<Record>,
     buffered_count: usize,
     last_position: u64,
-    magic: Magic,
 }
 
 impl Records {
@@ -87,9 +85,6 @@ impl Records {
     fn store(&mut self, draft: &Draft, origin: Origin, batch: Sequence) {
         let len = draft.range.end - draft.range.start;
         debug_assert!(draft.mode != DATA || len <= (draft.records.len() * ENTRY_BYTES) as u64, "the entries must hold the whole write");
-        if batch == BUFFERED || draft.mode == ATTRIBUTES {
-            self.magic.set_extended();
-        }
         for (record, start) in draft.records.iter().zip((draft.range.start..).step_by(ENTRY_BYTES)) {
             let end = if draft.mode == DATA { draft.range.end.min(start + ENTRY_BYTES as u64) } else { draft.range.end };
             self.last_position += 1;
@@ -109,9 +104,6 @@ impl Records {
     fn free_up_to(&mut self, trimmed: Sequence) {
         let count = self.published.iter().take_while(|record| record.words()[0].load(SeqCst) <= trimmed).count();
         self.free.extend(self.published.drain(..count));
-        if self.published.is_empty() && self.buffered_count == 0 {
-            self.magic.set_basic();
-        }
     }
 
     /// The batch of the newest entry of this file, or 0. To stay cheap, it looks only at the latest entries.
@@ -129,10 +121,10 @@ pub(crate) struct Ring {
 }
 
 impl Ring {
-    pub(super) fn new(memory: &mut SharedMemory, count: usize, magic: Magic) -> io::Result<Self> {
+    pub(super) fn new(memory: &mut SharedMemory, count: usize) -> io::Result<Self> {
         let header = memory.take(0)?;
         let free = (0..count).map(|_| memory.take(ENTRY_BYTES as u32)).collect::<io::Result<_>>()?;
-        let records = Records { free, published: VecDeque::with_capacity(count), buffered_count: 0, last_position: 0, magic };
+        let records = Records { free, published: VecDeque::with_capacity(count), buffered_count: 0, last_position: 0 };
         Ok(Self { header, records: Mutex::new(records), max_buffered: count / 2 })
     }
 
@@ -258,7 +250,6 @@ impl Ring {
         self.header.words()[0].store(CLEARING, SeqCst);
         let records = self.records.lock();
         records.free.iter().for_each(|record| record.words()[0].store(0, SeqCst));
-        records.magic.set_basic();
         self.header.words()[0].store(0, SeqCst);
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// The kinds of entries, in the first word. The second word is the inode number. Release 0.4.0 ignores those above 5.
+/// The kinds of entries, in the first word. The second word is the inode number.
 const FREE: u64 = 0;
 const HANDLE: u64 = 1;
 const FAILED_HANDLE: u64 = 2;
@@ -20,7 +20,6 @@ const UNUSED_HANDLE: u64 = 6;
 const LOST_LOCK: u64 = 7;
 const FAILED_PROCESS: u64 = 8;
 const LOST_APPENDS: u64 = 9;
-/// Release 0.5.0 ignores this one too.
 const SOURCE: u64 = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -210,7 +209,7 @@ impl Table {
     }
 
     /// Adds an inode that the kernel knows, if there is room. One without an entry only has to be looked up again. Directories may keep a
-    /// quarter of the table. The other inodes leave a quarter free, because release 0.4.0 would not make them give way.
+    /// quarter of the table. The other inodes give way to any later entry.
     pub(crate) fn add_known(&mut self, ino: Ino, generation: u64, is_directory: bool) {
         if self.entries_of(ino).any(|entry| matches!(entry, Entry::Known { generation: known, .. } if known == generation)) {
             return;
@@ -218,7 +217,7 @@ impl Table {
         self.remove_known(ino);
         if is_directory && self.free.len() + self.expendable.len() > self.capacity / 4 * 3 {
             self.add(ino, Entry::Known { generation, is_expendable: false });
-        } else if self.free.len() > self.capacity / 4 {
+        } else if !self.free.is_empty() {
             self.add(ino, Entry::Known { generation, is_expendable: true });
             self.expendable.insert(ino);
         } else {
@@ -306,8 +305,10 @@ mod tests {
         let memory = create("table", 65 * record_bytes(0))?;
         let mut table = Table::new(&mut SharedMemory::map(&memory)?, 64)?;
         (100..200).for_each(|ino| table.add_known(ino, 1, false));
-        assert_eq!(table.unmirrored_count(), 52);
-        (148..200).for_each(|ino| table.remove_known(ino));
+        assert_eq!(table.unmirrored_count(), 36);
+        for ino in 164..200 {
+            table.remove_known(ino);
+        }
         assert_eq!(table.unmirrored_count(), 0);
         drop(table);
 
@@ -315,7 +316,7 @@ mod tests {
         (1..=20).for_each(|ino| table.add_known(ino, 1, true));
         (0..48).for_each(|number| table.add(500, Entry::FailedHandle { number }));
         assert!(!table.has_overflowed() && (1..=16).all(|ino| table.entries_of(ino).count() == 1));
-        assert_eq!(table.unmirrored_count(), 4 + 48);
+        assert_eq!(table.unmirrored_count(), 4 + 64);
         table.add(500, Entry::Attachment);
         assert!(table.has_overflowed());
         Ok(())

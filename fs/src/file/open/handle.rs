@@ -1,7 +1,9 @@
 //! Open file handles: the flags of each, and the table that maps FUSE handle numbers to files.
 
+use crate::error::FsError;
 use crate::file::open::losses::{HandleCache, KnownWriteLosses};
 use crate::file::open::open_inode::OpenInodeRef;
+use crate::file::open::written_by::WrittenBy;
 use crate::metadata::name_hints::Hint;
 use luna_dlm::Mode;
 use luna_format::Ino;
@@ -88,6 +90,9 @@ pub struct OpenFile {
     pub(crate) was_standing_by: AtomicBool,
     /// fsync(2) was called on this handle.
     pub(crate) has_flushed: AtomicBool,
+    pub(crate) written_by: WrittenBy,
+    /// The file was marked as damaged when this handle was opened (`mount/lost_writes.rs`).
+    pub(crate) was_opened_damaged: AtomicBool,
 }
 
 impl OpenFile {
@@ -96,8 +101,11 @@ impl OpenFile {
         self.inode.ino
     }
 
-    /// Fails if the file has lost buffered data since this handle was opened.
-    pub(crate) fn check_no_lost_writes(&self) -> Result<(), crate::error::FsError> {
+    /// Fails if the file has lost buffered data since this handle was opened, or was damaged then and has not been repaired.
+    pub(crate) fn check_no_lost_writes(&self) -> Result<(), FsError> {
+        if self.was_opened_damaged.load(Ordering::Acquire) && self.inode.is_damaged.load(Ordering::Acquire) {
+            return Err(FsError::Incomplete);
+        }
         self.inode.write_losses.check(Some(self.write_losses))
     }
 
@@ -125,7 +133,6 @@ impl HandleTable {
     pub(crate) fn insert(&self, f: Arc<OpenFile>) -> u64 {
         let mut guard = self.slots.write();
         let Slots { files, free } = &mut *guard;
-        // Release 0.3.0 needs small numbers to take over the mount.
         let number = free.pop().unwrap_or_else(|| files.keys().next_back().map_or(1, |last| last + 1));
         files.insert(number, f);
         number

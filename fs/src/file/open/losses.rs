@@ -3,8 +3,8 @@
 //! As in Linux, every handle that was open reports lost appends at its next fsync(2). If none has done so, the next handle that is opened
 //! does. So an application that opens a file only to sync it learns about data that another one has written.
 //!
-//! Tools such as `qemu-img convert` neither sync nor check close(2). So every handle that was open also fails all its further writes
-//! ([`KnownWriteLosses`]), and the file gets a mark that `luna status` reports (`mount/lost_writes.rs`).
+//! Tools such as `qemu-img convert` neither sync nor check close(2). So every handle that was open also fails all its further reads and writes
+//! ([`KnownWriteLosses`]), and the file gets a mark that keeps it from being used (`mount/lost_writes.rs`).
 
 use crate::error::FsError;
 use luna_format::Ino;
@@ -50,13 +50,13 @@ pub(crate) struct MarkRequest {
     losses_so_far: u64,
 }
 
-/// The state of the background job that stores the marks, and removes obsolete entries from their index.
+/// The state of the background job that stores the marks, and keeps their index current.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum MarkingState {
     #[default]
     Idle,
-    /// A report has found an entry whose file has no mark any more.
-    HasObsoleteEntries,
+    /// A report has found an entry whose file has no mark any more, or that the index must be refilled.
+    HasOutdatedIndex,
     Running,
     /// It has failed, and may run again at this time since the mount.
     PausedUntil(Duration),
@@ -125,6 +125,11 @@ impl Losses {
 
     pub(crate) fn mark_request(&self, ino: Ino) -> Option<MarkRequest> {
         self.0.lock().unmarked.get(&ino).copied()
+    }
+
+    /// The files with a loss that no fsync(2) has reported.
+    pub(crate) fn unreported(&self) -> Vec<Ino> {
+        self.0.lock().lost.iter().filter(|(_, loss)| loss.reported != loss.last).map(|(ino, _)| *ino).collect()
     }
 
     /// The file has its mark, or needs none any more. A later request stays.
@@ -241,7 +246,7 @@ mod tests {
         assert!(losses.0.lock().lost.is_empty());
         // a handle that was opened before knows the earlier one only
         losses.add(7, 1, &FsError::NoSpace);
-        assert!(matches!(losses.check(7, &handles[7], false), Err(FsError::NoSpace)));
+        std::assert_matches!(losses.check(7, &handles[7], false), Err(FsError::NoSpace));
         losses.forget(7);
         assert!(losses.check(7, &AtomicU64::new(0), false).is_ok(), "the number has a new file");
     }

@@ -10,3 +10,4 @@ pub(crate) mod privileges;
 pub(crate) mod saved;
 pub(super) mod turns;
 pub(super) mod writer_epoch;
+pub(crate) mod written_by;

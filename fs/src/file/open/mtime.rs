@@ -165,10 +165,7 @@ impl FileIo {
     /// host until it is granted. If a failed host has the lock, that would be until its recovery.
     fn upgrade_and_write_mtime(&self, inode: &OpenInode) {
         let name = lock_names::inode(inode.ino);
-        if self.volume.wait_until_changes_allowed().is_err() {
-            // This host has withdrawn, which it has reported already.
-            return;
-        }
+        self.volume.wait_until_changes_allowed();
         let Ok(hold) = self.volume.locks.try_upgrade(&name) else { return self.publish_mtime(inode) };
         let given = LockModes::from([(name, hold.mode())]);
         match self.write_mtime_with(inode, &given, Needs::new(), Wait::ForLun) {
@@ -222,7 +219,7 @@ impl FileIo {
         drop((io_guard, access));
         self.volume.sleep(Duration::from_millis((*stalls).min(MAX_LOCK_STALLS).into()));
         *stalls += 1;
-        self.volume.wait_until_changes_allowed()?;
+        self.volume.wait_until_changes_allowed();
         if *stalls < MAX_LOCK_STALLS { self.volume.prepare(&mut needs, |_| Ok(())) } else { self.volume.prepare(&mut needs, step) }
     }
 

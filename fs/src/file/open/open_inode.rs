@@ -95,6 +95,8 @@ pub(crate) struct OpenInode {
     pub(crate) ahead: Ahead,
     /// The file was made by `mount::copy`: past its end it can have the rest of the source.
     pub(crate) is_partial_clone: AtomicBool,
+    /// The file had the mark for lost writes at its last open(2) on this host, and this host has not removed the mark since.
+    pub(crate) is_damaged: AtomicBool,
     pub(crate) opens: Mutex<OpenCount>,
     /// Open handles that may write.
     pub(crate) writers: AtomicU32,
@@ -167,6 +169,7 @@ impl OpenInode {
             allocated_ahead: AtomicBool::new(false),
             ahead: Ahead::default(),
             is_partial_clone: AtomicBool::new(false),
+            is_damaged: AtomicBool::new(false),
             opens: Mutex::default(),
             writers: AtomicU32::new(0),
             has_posix_locks: AtomicBool::new(false),

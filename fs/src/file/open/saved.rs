@@ -6,6 +6,7 @@ use crate::error::FsError;
 use crate::file::io::FileIo;
 use crate::file::open::losses::{Files, HandleCache};
 use crate::file::open::open_inode::{OpenInode, OpenInodes};
+use crate::file::open::written_by::WrittenBy;
 use crate::file::{HandleTable, OpenFile, OpenMode};
 use crate::metadata::lock_names;
 use crate::metadata::name_hints::Hint;
@@ -149,6 +150,8 @@ impl FileIo {
                     qemu_pid: 0.into(),
                     was_standing_by: false.into(),
                     has_flushed: false.into(),
+                    written_by: WrittenBy::default(),
+                    was_opened_damaged: false.into(),
                     is_unused: false.into(),
                 };
                 handles.insert_as(handle.number, Arc::new(file));

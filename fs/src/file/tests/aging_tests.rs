@@ -245,7 +245,7 @@ fn the_trees_of_closed_images_leave_a_well_filled_cache() {
     let (kit, _lun, fs) = watched_mount();
     let image = Image::fragmented(&fs, 16, 2);
     let cached_after_round = || {
-        assert!(fs.pool.drain(Duration::from_secs(60)));
+        assert!(fs.pool.drain(Duration::from_mins(1)));
         kit.vol.checkpoint().expect("checkpoint");
         let (cached, _) = kit.vol.meta.lock().counts();
         kit.vol.meta.lock().max_blocks = 2 * cached;

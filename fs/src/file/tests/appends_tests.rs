@@ -109,11 +109,11 @@ fn lost_data_fails_one_fsync_and_all_writes_of_each_handle() {
     let ino = make(&fs, "f");
     let (f, g) = (open(&fs, ino, libc::O_RDWR), open(&fs, ino, libc::O_RDWR));
     write(&fs, &f, 0, &[0xee; 5000]).expect("buffered");
-    assert!(matches!(fs.fsync(&f), Err(FsError::Lost)));
+    std::assert_matches!(fs.fsync(&f), Err(FsError::Lost));
     fails.store(false, Ordering::SeqCst);
     assert!(fs.io.lost(&f).is_none() && fs.io.lost(&g).is_some());
     fs.fsync(&f).expect("reported before");
-    assert!(matches!(fs.fsync(&g), Err(FsError::Lost)));
+    std::assert_matches!(fs.fsync(&g), Err(FsError::Lost));
     fs.fsync(&open(&fs, ino, libc::O_RDWR)).expect("opened after the loss");
     assert_eq!(stat(&fs, ino).size, 0);
     for handle in [&f, &g] {

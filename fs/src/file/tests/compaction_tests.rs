@@ -4,7 +4,6 @@ use crate::file::tests::image_for_tests::{Image, defragment, watched_mount};
 use crate::file::tests::versions_tests::assert_no_errors;
 use crate::metadata::inode;
 use crate::mount::Fs;
-use crate::testkit::hosts::hosts;
 use crate::testkit::kit_watched;
 use crate::volume::refresh_hints;
 use luna_dlm::PosixClient;
@@ -60,17 +59,6 @@ fn extents_of_one_snapshot_are_merged_and_later_freed_exactly() {
     }
     assert!(image.is_intact());
     assert_no_errors(&fs, &kit.disk, 0, 0);
-}
-
-#[test]
-fn inherited_extents_are_not_merged_while_an_earlier_release_may_check_the_volume() {
-    let hosts = hosts(1, |_| None);
-    let fs = &hosts[0].fs;
-    refresh_hints(&fs.volume);
-    hosts[0].cluster.feature_level.store(7, std::sync::atomic::Ordering::SeqCst);
-    let image = image_with_history(fs);
-    defragment(fs, image.ino());
-    assert!(image.fragmentation().stored_extents > 1000);
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn a_window_is_rewritten_only_if_most_of_it_is_displaced() {
 
 #[test]
 fn a_pass_runs_when_it_is_due_and_keeps_to_its_budget() {
-    for (first_delay, expected_blocks) in [(Duration::ZERO, 64), (Duration::from_secs(3600), 0)] {
+    for (first_delay, expected_blocks) in [(Duration::ZERO, 64), (Duration::from_hours(1), 0)] {
         let fs = mount_with(DefragPolicy::default());
         let image = Image::fragmented(&fs, 8, 8);
         image.delete("first");

@@ -33,7 +33,7 @@ fn a_defragmented_image_is_contiguous_and_costs_what_was_announced() {
     assert_eq!(times(), old_times);
     assert_eq!(defragment(&fs, image.ino()), 0);
     assert!(image.is_intact() && has_content(&fs, snapshot, &image.content));
-    assert!(matches!(fs.defragmenter().defragment(snapshot, 0), Err(FsError::Invalid(_))));
+    std::assert_matches!(fs.defragmenter().defragment(snapshot, 0), Err(FsError::Invalid(_)));
     assert_clean(&fs, &kit.disk, 0);
 }
 

@@ -262,7 +262,7 @@ fn the_last_host_to_close_an_unlinked_file_frees_it() {
     assert_eq!(reaper::reap(&a.fs.volume, ino).expect("reap"), Reaped::InUse);
     b.fs.close(f);
     b.fs.close(other);
-    assert!(b.fs.pool.drain(Duration::from_secs(60)));
+    assert!(b.fs.pool.drain(Duration::from_mins(1)));
     assert_eq!(*b.woken.lock(), [ino], "only the orphan");
     assert_eq!(reaper::reap(&b.fs.volume, ino).expect("reap"), Reaped::Freed);
 }
@@ -270,7 +270,7 @@ fn the_last_host_to_close_an_unlinked_file_frees_it() {
 /// A host whose clock is slow overwrites a file of another host. The modification time must still grow.
 #[test]
 fn a_slow_clock_does_not_hide_a_change() {
-    let behind = |n| (n == 0).then(|| Arc::new(Ahead(Duration::from_secs(60))) as Arc<dyn Runtime>);
+    let behind = |n| (n == 0).then(|| Arc::new(Ahead(Duration::from_mins(1))) as Arc<dyn Runtime>);
     let hosts = hosts(2, behind);
     let (fast, slow) = (&hosts[0], &hosts[1]);
     let ino = create(fast, "f");
@@ -316,7 +316,7 @@ fn a_wrong_clock_is_not_adopted() {
     write(right, &g, 0, &[2; 4096]);
     assert!(stat(right, ino).mtime_ns < soon(), "the wrong time hides the change");
     right.fs.close(g);
-    assert!(right.fs.pool.drain(Duration::from_secs(60)));
+    assert!(right.fs.pool.drain(Duration::from_mins(1)));
     // a program can set the time again
     let set = SetAttr { mtime: Some(When::Set(5)), ..SetAttr::default() };
     right.fs.run(|tx| op::setattr(tx, ino, &set, &Cred::default())).expect("utimes");
@@ -338,7 +338,7 @@ fn closing_a_file_keeps_requested_blocks() {
         }
         write(a, &f, 0, &[2; 4096]);
         a.fs.close(f);
-        assert!(a.fs.pool.drain(Duration::from_secs(60)));
+        assert!(a.fs.pool.drain(Duration::from_mins(1)));
         let now = stat(a, ino);
         assert_eq!((now.size, now.blocks512 * 512), (2 * MIB, kept), "{asked} bytes requested");
         // truncation frees them

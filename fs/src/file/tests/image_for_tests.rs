@@ -42,7 +42,7 @@ pub(in crate::file) fn defragment(fs: &Arc<Fs>, ino: Ino) -> u64 {
 pub(in crate::file) fn settle(fs: &Arc<Fs>) {
     for _ in 0..1000 {
         fs.round(&mut Rounds::default(), Duration::ZERO).expect("round");
-        assert!(fs.pool.drain(Duration::from_secs(60)));
+        assert!(fs.pool.drain(Duration::from_mins(1)));
         if fs.defragmenter().counts().backlog_bytes == 0 && fs.volume.discard_counts().backlog_bytes == 0 {
             return;
         }

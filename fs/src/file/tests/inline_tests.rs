@@ -144,7 +144,7 @@ fn the_move_obeys_a_quota() {
     let create = |name| fs.run(|tx| op::create(tx, dir, name, 0o644, 0, &Cred::default())).expect("create").ino;
     let [first, second] = [b"1", b"2"].map(|name| fill_inode(&fs, create(name)));
     append(&fs, &first).expect("the quota has one block");
-    assert!(matches!(append(&fs, &second), Err(FsError::NoSpace)));
+    std::assert_matches!(append(&fs, &second), Err(FsError::NoSpace));
     check_content(&fs, second.ino(), &[]);
     assert_no_errors(&fs, &kit.disk, 0, 0);
 }

@@ -7,6 +7,7 @@ mod compaction_tests;
 mod crowded_tests;
 mod defrag_pass_tests;
 mod defrag_tests;
+mod durability_tests;
 mod filling_tests;
 mod first_write_tests;
 mod hosts_tests;
@@ -70,7 +71,7 @@ fn mounted_through(disk: &Arc<dyn Disk>, queue: Arc<dyn DataQueue>, incarnation:
         queue,
         journal,
         locks: Arc::clone(&locks),
-        cluster: Arc::new(NoCluster::ALL_FEATURES),
+        cluster: Arc::new(NoCluster),
         discard: false,
     };
     let volume = Volume::new(parts);
@@ -304,7 +305,7 @@ fn data_takes_space() {
         let end = (len as u64).next_multiple_of(4096);
         assert!(!attributes().is_hole(), "{len} bytes and a hole: {:?}", attributes());
         assert_eq!(seek(0, false).expect("hole"), Some(end));
-        assert!(matches!(seek(end, true), Err(FsError::NoSuchOffset)));
+        std::assert_matches!(seek(end, true), Err(FsError::NoSuchOffset));
         fs.io.truncate(&f.inode, 0, false, Wait::Yes).expect("truncate");
         fs.io.truncate(&f.inode, 1 << 20, false, Wait::Yes).expect("truncate");
         assert!(attributes().is_hole(), "a hole takes no space: {:?}", attributes());
@@ -353,7 +354,7 @@ fn a_zeroed_range_keeps_its_blocks() {
     };
     let before = places();
     assert!(before.len() == 256 && !before.contains(&None));
-    assert!(matches!(fs.fallocate_wait(&f, FALLOC_ZERO_RANGE, 10, 1 << 30), Err(FsError::NoSpace)));
+    std::assert_matches!(fs.fallocate_wait(&f, FALLOC_ZERO_RANGE, 10, 1 << 30), Err(FsError::NoSpace));
     pair.check_all(&fs);
     fs.fallocate_wait(&f, FALLOC_ZERO_RANGE, 10, 500_000).expect("zero range");
     assert_eq!(places(), before);
@@ -373,7 +374,7 @@ fn a_request_for_too_much_space_takes_none() {
     let now = || (fs.run(|tx| inode::get(tx, f.ino())).map(|i| (i.size, i.blocks)).expect("inode"), fs.volume.space().1);
     let before = now();
     for mode in [0, FALLOC_KEEP_SIZE] {
-        assert!(matches!(fs.fallocate_wait(&f, mode, 0, 1 << 30), Err(FsError::NoSpace)));
+        std::assert_matches!(fs.fallocate_wait(&f, mode, 0, 1 << 30), Err(FsError::NoSpace));
         assert_eq!(now(), before);
     }
     fs.fallocate_wait(&g, 0, 0, 100 << 20).expect("fallocate");

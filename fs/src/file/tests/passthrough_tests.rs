@@ -114,7 +114,7 @@ fn the_kernel_learns_of_each_lent_block_that_moves() {
     host.fs.snapshots().create(&[(file.ino(), create(host, "snapshot"))]).expect("snapshot");
     let (attached, moves) = (host.fs.attach(&file).expect("attach"), Arc::new(Moves::default()));
     let access = attached.passthrough(&(Arc::clone(&moves) as _)).expect("access");
-    assert!(matches!(access.runs()[0].kind, RunKind::Inherited(_)));
+    std::assert_matches!(access.runs()[0].kind, RunKind::Inherited(_));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| [2, 2, 9, 0].map(|block| write(host, &file, block)));
         let mut access = Some(access);

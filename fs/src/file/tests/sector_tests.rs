@@ -21,7 +21,7 @@ use std::time::Duration;
 const SECTOR: usize = 512;
 const SECTORS: usize = 512;
 const DIRECT: i32 = libc::O_RDWR | libc::O_DIRECT;
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 /// Refuses requests that split a sector. Writes that do not come through the queue, such as those of the journal, wait at the gate.
 struct SectorDisk {

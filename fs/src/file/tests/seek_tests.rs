@@ -195,7 +195,7 @@ fn the_pages_of_a_snapshot_list_the_data_that_a_search_finds() {
     let empty = open(fs, make(fs, "empty"), libc::O_RDWR);
     let page = |ino, from: &str| fs.snapshots().report(ino, format!("user.luna.data:{from}").as_bytes(), 0);
     for (file, min_pages) in [(sparse, 2), (inline, 1), (empty, 1)] {
-        assert!(matches!(page(file.ino(), "0"), Err(FsError::NoAttribute)));
+        std::assert_matches!(page(file.ino(), "0"), Err(FsError::NoAttribute));
         let snapshot = make(fs, &file.ino().to_string());
         fs.snapshots().create(&[(file.ino(), snapshot)]).expect("snapshot");
         let mut listed = Vec::new();

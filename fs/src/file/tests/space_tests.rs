@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// Longer than some tries.
 const MOMENT: Duration = Duration::from_millis(700);
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 /// Blocks of the file that [`almost_full`] makes. Each second one is a hole, also the last one.
 const BLOCKS: u64 = 2 * (INLINE_EXTENTS as u64 - 1);
 

@@ -27,7 +27,7 @@ const LONG: Duration = Duration::from_secs(20);
 const OLD: usize = 5000;
 
 /// A file on the first host whose second half waits for space.
-fn stuck_file(host: &Host, name: &str) -> Arc<OpenFile> {
+pub(super) fn stuck_file(host: &Host, name: &str) -> Arc<OpenFile> {
     host.tap.is_full.store(false, Ordering::SeqCst);
     host.fs.volume.enable_provisioning();
     let ino = make(&host.fs, name);
@@ -151,25 +151,6 @@ fn a_file_without_space_gets_no_new_name() {
     until("the data is not written", || a.fs.write_before_rename(root, b"f", &Default::default()).is_ok());
     assert!(!a.fs.io.has_appended());
     a.fs.close(f);
-}
-
-/// A snapshot of the volume closes all append buffers first.
-#[test]
-fn a_freeze_of_many_files_without_space_leaves_threads() {
-    let hosts = hosts(1, |_| None);
-    let a = &hosts[0];
-    let files = stuck_files(a, 100);
-    let fs = Arc::clone(&a.fs);
-    start(move || drop(fs.pause_metadata().expect("freeze"))).recv_timeout(LONG).expect("a freeze waits for space");
-    let (tx, done) = channel();
-    a.fs.pool.spawn_disk(move || _ = tx.send(()));
-    done.recv_timeout(LONG).expect("all threads wait for space");
-    a.tap.is_full.store(false, Ordering::SeqCst);
-    for f in files {
-        a.fs.fsync(&f).expect("fsync");
-        a.fs.close(f);
-    }
-    assert!(!a.fs.io.has_appended());
 }
 
 /// The read waits for the data that waits for space.

@@ -24,7 +24,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 /// More extents than an inode holds.
 const TREE_EXTENTS: u64 = 170;
 
@@ -62,7 +62,7 @@ fn unlink(fs: &Fs, parent: Ino, name: &str) {
 
 fn close(fs: &Arc<Fs>, file: Arc<crate::file::OpenFile>) {
     fs.close(file);
-    assert!(fs.pool.drain(Duration::from_secs(60)));
+    assert!(fs.pool.drain(Duration::from_mins(1)));
 }
 
 fn allocate(fs: &Arc<Fs>, ino: Ino, bytes: u64) -> Result<(), FsError> {
@@ -102,7 +102,7 @@ fn delete_allocated(fs: &Arc<Fs>, parent: Ino, name: &str, bytes: u64) {
 }
 
 fn path_of(image: &RetainedImage) -> String {
-    String::from_utf8(image.note.as_ref().map(|note| note.path()).unwrap_or_default()).expect("text")
+    String::from_utf8(image.note.as_ref().map_or_default(|note| note.path())).expect("text")
 }
 
 fn retained(fs: &Arc<Fs>) -> Vec<RetainedImage> {
@@ -117,13 +117,13 @@ fn paths(fs: &Arc<Fs>) -> Vec<String> {
 
 fn restore(fs: &Arc<Fs>, image: &RetainedImage, to: Option<&str>) -> Result<(), UndeleteError> {
     let result = fs.undelete().restore(image.attr.ino, image.attr.generation, to.map(str::as_bytes));
-    assert!(fs.pool.drain(Duration::from_secs(60)));
+    assert!(fs.pool.drain(Duration::from_mins(1)));
     result
 }
 
 fn sweep(fs: &Arc<Fs>) {
     assert_eq!(reaper::sweep(&fs.volume, fs.volume.slot).expect("sweep").failed, 0);
-    assert!(fs.pool.drain(Duration::from_secs(60)));
+    assert!(fs.pool.drain(Duration::from_mins(1)));
 }
 
 fn free_bytes(fs: &Fs) -> u64 {
@@ -198,14 +198,14 @@ fn an_image_returns_with_its_attributes_and_its_directories() {
     let [image] = &retained(&fs)[..] else { panic!("not one image") };
     assert_eq!(image.note.as_ref().map(|note| note.host.as_str()), Some("kvm1"));
     mkdir(&fs, root(&fs), "tenant", 0o777, 9);
-    assert!(matches!(restore(&fs, image, None), Err(UndeleteError::OtherOwner(_))));
+    std::assert_matches!(restore(&fs, image, None), Err(UndeleteError::OtherOwner(_)));
     fs.run(|tx| op::rmdir(tx, tx.sb.root_ino, b"tenant")).expect("rmdir");
     fs.run(|tx| op::symlink(tx, tx.sb.root_ino, b"tenant", b".", &Cred::default())).expect("symlink");
-    assert!(matches!(restore(&fs, image, None), Err(UndeleteError::NotDirectory(_))));
-    assert!(matches!(restore(&fs, image, Some("tenant")), Err(UndeleteError::Exists)));
+    std::assert_matches!(restore(&fs, image, None), Err(UndeleteError::NotDirectory(_)));
+    std::assert_matches!(restore(&fs, image, Some("tenant")), Err(UndeleteError::Exists));
     unlink(&fs, root(&fs), "tenant");
     restore(&fs, image, None).expect("restore");
-    assert!(matches!(restore(&fs, image, Some("twice")), Err(UndeleteError::NotRetained)));
+    std::assert_matches!(restore(&fs, image, Some("twice")), Err(UndeleteError::NotRetained));
 
     let after = lookup(&fs, "tenant/100/disk.raw").expect("restored");
     assert_eq!(after, op::Attr { ctime_ns: after.ctime_ns, ..before });
@@ -223,7 +223,7 @@ fn an_image_without_room_for_a_note_is_retained_too() {
     fs.run(|tx| xattr::set(tx, ino, b"user.a", &[0; 4000], 0)).expect("setxattr");
     unlink(&fs, root(&fs), "crowded.raw");
     let [image] = &retained(&fs)[..] else { panic!("not one image") };
-    assert!(matches!(restore(&fs, image, None), Err(UndeleteError::UnknownPath)));
+    std::assert_matches!(restore(&fs, image, None), Err(UndeleteError::UnknownPath));
     restore(&fs, image, Some("new.raw")).expect("restore");
     assert!(has_content(&fs, ino, 1, 1));
 }
@@ -280,7 +280,7 @@ fn only_as_many_images_as_needed_are_given_up_and_never_an_open_one() {
     fs.volume.retention().refresh().expect("refresh");
     assert_eq!(((fs.volume.available().free - statfs(&fs.volume).free) * BLOCK_U64) / MIB, 90);
     let free = free_bytes(&fs);
-    assert!(matches!(allocate(&fs, make(&fs, "too large"), free + 100 * MIB), Err(FsError::NoSpace)));
+    std::assert_matches!(allocate(&fs, make(&fs, "too large"), free + 100 * MIB), Err(FsError::NoSpace));
     assert_eq!(paths(&fs).len(), 4, "a request that cannot succeed has cost an image");
     allocate(&fs, make(&fs, "large"), free + 10 * MIB).expect("fallocate");
     assert_eq!(paths(&fs), ["in use", "second", "third"]);
@@ -290,7 +290,7 @@ fn only_as_many_images_as_needed_are_given_up_and_never_an_open_one() {
     let written_mib = (0..).take_while(|n| write(&fs, &writer, n * MIB, &data).is_ok()).count();
     assert!(written_mib >= 77, "only {written_mib} MiB were written");
     assert_eq!(paths(&fs), ["in use"]);
-    assert!(matches!(fs.undelete().purge(in_use, retained(&fs)[0].attr.generation), Err(UndeleteError::InUse)));
+    std::assert_matches!(fs.undelete().purge(in_use, retained(&fs)[0].attr.generation), Err(UndeleteError::InUse));
     fs.close(writer);
     close(&fs, file);
     assert_clean(&fs, &disk);
@@ -372,10 +372,10 @@ fn a_request_gets_the_space_of_clones_that_were_made_at_different_times() {
         allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
         ["image", "b", "c"].into_iter().for_each(|name| unlink(&fs, root(&fs), name));
         let new = make(&fs, "new");
-        assert!(matches!(allocate(&fs, new, 12 * MIB), Err(FsError::NoSpace)));
+        std::assert_matches!(allocate(&fs, new, 12 * MIB), Err(FsError::NoSpace));
         assert_eq!(paths(&fs).len(), 3, "a live clone still needs the blocks");
         unlink(&fs, root(&fs), "a");
-        assert!(matches!(allocate(&fs, new, 24 * MIB), Err(FsError::NoSpace)));
+        std::assert_matches!(allocate(&fs, new, 24 * MIB), Err(FsError::NoSpace));
         assert_eq!(fs.volume.retention().retained_blocks() * BLOCK_U64 / MIB, 16);
         allocate(&fs, new, 12 * MIB).expect("fallocate");
         assert_clean(&fs, &disk);
@@ -390,7 +390,7 @@ fn a_sparse_copy_that_cannot_fit_costs_no_retained_image() {
     delete_allocated(&fs, root(&fs), "deleted", 16 * MIB);
     allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
     let copy = open(&fs, make(&fs, "copy"), libc::O_RDWR);
-    assert!(matches!(fs.copy_range((&image.file, MIB), (&copy, MIB), MIB, false), Err(FsError::NoSpace)));
+    std::assert_matches!(fs.copy_range((&image.file, MIB), (&copy, MIB), MIB, false), Err(FsError::NoSpace));
     assert_eq!(paths(&fs), ["deleted"]);
 }
 
@@ -401,7 +401,7 @@ fn a_copy_that_cannot_fit_costs_no_retained_image() {
     delete_allocated(&fs, root(&fs), "deleted", 16 * MIB);
     allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
     let copy = open(&fs, make(&fs, "copy"), libc::O_RDWR);
-    assert!(matches!(fs.copy_range((&image.file, 0), (&copy, 0), 24 * MIB, false), Err(FsError::NoSpace)));
+    std::assert_matches!(fs.copy_range((&image.file, 0), (&copy, 0), 24 * MIB, false), Err(FsError::NoSpace));
     assert_eq!(paths(&fs), ["deleted"]);
 }
 
@@ -417,7 +417,7 @@ fn defragmentation_costs_no_retained_image() {
     fs.run(|tx| op::rename(tx, tx.sb.root_ino, b"image", tenant, b"image", 0)).expect("rename");
     delete_allocated(&fs, tenant, "deleted", 20 * MIB);
     set_limit(21);
-    assert!(matches!(fs.defragmenter().defragment_in_place(image.ino(), 0), Err(FsError::NoSpace)));
+    std::assert_matches!(fs.defragmenter().defragment_in_place(image.ino(), 0), Err(FsError::NoSpace));
     assert_eq!(paths(&fs), ["tenant/deleted"]);
     assert!(image.is_intact());
 }
@@ -437,7 +437,7 @@ fn a_quota_takes_back_its_own_images_whichever_host_has_deleted_them() {
     writer.volume.retention().refresh().expect("refresh");
     assert_eq!(writer.free_below(tenant).expect("statfs") * BLOCK_U64, 70 * MIB);
     let new = create_in(writer, tenant, "new");
-    assert!(matches!(allocate(writer, new, 100 * MIB), Err(FsError::NoSpace)));
+    std::assert_matches!(allocate(writer, new, 100 * MIB), Err(FsError::NoSpace));
     assert_eq!(paths(writer).len(), 4, "a request that cannot succeed has cost an image");
     allocate(writer, new, 25 * MIB).expect("fallocate");
     assert_eq!(paths(writer), ["outside", "tenant/b", "tenant/c"]);

@@ -385,8 +385,8 @@ fn a_disk_that_is_being_freed_has_no_snapshot() {
     let fs = mounted(&disk, 1);
     let (ino, target) = (make(&fs, "disk"), make(&fs, "snapshot"));
     fs.run(|tx| inode::update(tx, ino, |i| i.flags |= FLAG_REAPING)).expect("update");
-    assert!(matches!(fs.snapshots().create(&[(ino, target)]), Err(FsError::Stale)));
-    assert!(matches!(fs.snapshots().clone_image(ino, target), Err(FsError::Stale)));
+    std::assert_matches!(fs.snapshots().create(&[(ino, target)]), Err(FsError::Stale));
+    std::assert_matches!(fs.snapshots().clone_image(ino, target), Err(FsError::Stale));
 }
 
 /// A host was freeing an inode when another one had already done it, and had used the inode again: for what two clones share.
@@ -413,8 +413,8 @@ fn a_command_does_not_use_a_file_that_got_the_number_of_its_own() {
     fs.snapshots().create(&[(ino, snapshot)]).expect("snapshot");
     let file = |ino| fs.run(|tx| Ok(File::new(ino, inode::get(tx, ino)?.generation))).expect("generation");
     let (to, from) = (file(ino), file(snapshot));
-    assert!(matches!(fs.snapshots().roll_back_file(to, File::new(from.ino, from.generation - 1)), Err(FsError::Stale)));
-    assert!(matches!(fs.snapshots().roll_back_file(File::new(to.ino, to.generation + 1), from), Err(FsError::Stale)));
+    std::assert_matches!(fs.snapshots().roll_back_file(to, File::new(from.ino, from.generation - 1)), Err(FsError::Stale));
+    std::assert_matches!(fs.snapshots().roll_back_file(File::new(to.ino, to.generation + 1), from), Err(FsError::Stale));
     fs.snapshots().roll_back_file(to, from).expect("rollback");
 }
 
@@ -482,7 +482,7 @@ fn a_proof_ends_with_the_file() {
     fs.volume.checkpoint().expect("checkpoint");
     let new = (0..1000).map(|n| make(&fs, &format!("new{n}"))).find(|ino| *ino == old).expect("the number is reused");
     fs.snapshots().clone_image(snapshot, new).expect("clone");
-    assert!(matches!(fs.snapshots().leave_versions(new, &proof), Err(FsError::Stale)));
+    std::assert_matches!(fs.snapshots().leave_versions(new, &proof), Err(FsError::Stale));
 }
 
 /// A user keeps a token for later. Then the owner of the disk closes it, and writes secrets.
@@ -526,9 +526,9 @@ fn a_file_is_no_snapshot_of_itself() {
     let disk: Arc<dyn Disk> = fresh();
     let fs = mounted(&disk, 1);
     let ino = make(&fs, "file");
-    assert!(matches!(fs.snapshots().create(&[(ino, ino)]), Err(FsError::Invalid(_))));
-    assert!(matches!(fs.snapshots().clone_image(ino, ino), Err(FsError::Invalid(_))));
-    assert!(matches!(fs.snapshots().roll_back(ino, ino), Err(FsError::Invalid(_))));
+    std::assert_matches!(fs.snapshots().create(&[(ino, ino)]), Err(FsError::Invalid(_)));
+    std::assert_matches!(fs.snapshots().clone_image(ino, ino), Err(FsError::Invalid(_)));
+    std::assert_matches!(fs.snapshots().roll_back(ino, ino), Err(FsError::Invalid(_)));
 }
 
 /// What a program has appended to the new file is only in memory. It must not be lost.
@@ -539,7 +539,7 @@ fn a_file_with_buffered_data_does_not_become_a_snapshot() {
     let (ino, target) = (make(&fs, "disk"), make(&fs, "snapshot"));
     let f = open(&fs, target, libc::O_RDWR);
     assert_eq!(write(&fs, &f, 0, &[7; 9000]).expect("write"), 9000);
-    assert!(matches!(fs.snapshots().create(&[(ino, target)]), Err(FsError::Invalid(_))));
+    std::assert_matches!(fs.snapshots().create(&[(ino, target)]), Err(FsError::Invalid(_)));
     fs.close_file(f);
     Pair { ino: target, bytes: vec![7; 9000] }.check_all(&fs);
 }

@@ -253,7 +253,7 @@ impl AppendBuffer {
         let len = open.len;
         self.end.store(open.end(), Ordering::Release);
         let starts = len >= CHUNK_BYTES && !std::mem::replace(&mut s.is_writing, true);
-        Some(PutResult { starts, is_full: len >= MAX_BUFFER_BYTES })
+        Some(PutResult { starts, is_full: len >= MAX_BUFFER_BYTES, fills_last_block: false })
     }
 
     /// The data to write next: everything, or only whole blocks of a full chunk.
@@ -317,6 +317,8 @@ pub(in crate::file) struct PutResult {
     pub(in crate::file) starts: bool,
     /// The reply should wait.
     pub(in crate::file) is_full: bool,
+    /// The data goes into a hole at the end of the file.
+    pub(in crate::file) fills_last_block: bool,
 }
 
 #[cfg(test)]

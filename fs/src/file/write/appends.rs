@@ -3,7 +3,7 @@
 //! size from the start. Their ascending writes into its holes count as appends too, even if they skip some. Those of a handle that has flushed
 //! do not: it may be that of a running guest, all of whose I/O would wait behind the buffer if the LUN became full.
 //!
-//! The data is collected in the append buffer of the file. It is written when a chunk is full, at fsync, at the last close, after a second,
+//! The data is collected in the append buffer of the file. It is written when a chunk is full, at fsync, at close, after a second,
 //! and before any other use of the file.
 //!
 //! Invariants:
@@ -15,11 +15,10 @@
 //! - The size of the inode grows only over data that is on the LUN. A crash leaves no gap of zeroes.
 //! - On a full LUN, acknowledged data waits for space as long as the volume is mounted. It is dropped only if this host fails, if an
 //!   unmount times out, or if nobody can read it any more because the file was deleted and closed, or truncated.
-//! - An error after the reply is reported by the next fsync(2) of each handle, by all its further writes, by close(2) if it is known by then,
-//!   and by `luna status`.
+//! - Data that the LUN rejects is tried on other blocks before it is given up. Its loss is reported by the next fsync(2) of each handle, by all
+//!   its further reads and writes, by close(2), and by `luna status`.
 //! - With a mirror, all buffered data is also in the ring.
-//! - Buffers are closed before a metadata pause or a freeze, and none opens during it. Otherwise a lock release would have to wait for that
-//!   to end. A pause waits for them only for a limited time, so one can stay open on a full or slow LUN.
+//! - Buffers are closed before a freeze, and none opens during it. Otherwise a lock release would have to wait for the thaw.
 
 use crate::error::FsError;
 use crate::file::allocation::allocate::{convert_runs, grow_inode};
@@ -29,20 +28,22 @@ use crate::file::open::io_lock::{ExclusiveGuard, SharedGuard};
 use crate::file::open::open_inode::OpenInode;
 use crate::file::pages::InodeAccess;
 use crate::file::write::append_buffer::{Chunk, Suspension, Writer};
-use crate::metadata::extent::{self, RunKind};
+use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::reserve::MetaUse;
 use crate::metadata::transaction::Tx;
 use crate::metadata::{inode, lock_names};
 use crate::volume::{SPACE_RETRY_INTERVAL, Wait};
 use luna_dlm::Mode;
 use luna_format::{BLOCK_BYTES, BLOCK_U64};
-use luna_lun::AlignedBuf;
+use luna_lun::{AlignedBuf, Durability};
 use parking_lot::MutexGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Runs that one transaction marks as written.
 const MAX_RUNS_PER_STEP: usize = 64;
+/// How far a chunk moves each time that the LUN rejects it: 16 MiB, and then 256 MiB.
+const RELOCATION_DISTANCES_BLOCKS: [u64; 2] = [1 << 12, 1 << 16];
 
 impl FileIo {
     /// Starts the job that writes full chunks. On a full LUN the job is requeued, so that it occupies no thread while it waits.
@@ -60,6 +61,12 @@ impl FileIo {
     /// Tries to write the file's buffered data, and returns whether a full LUN has prevented that.
     pub(crate) fn has_stuck_appends(&self, inode: &Arc<OpenInode>) -> bool {
         inode.io_lock.has_appends() && !self.write_appends(inode, true, Wait::Yes, false)
+    }
+
+    /// Like [`Self::has_stuck_appends`], for a caller that will wait until the data is durable. FUA spares it the round trip of a flush.
+    pub(crate) fn has_stuck_appends_at_close(&self, inode: &Arc<OpenInode>) -> bool {
+        let durability = if self.can_write_through { Durability::Fua } else { Durability::Plain };
+        inode.io_lock.has_appends() && !self.write_appends_as(durability, inode, true, Wait::Yes, false)
     }
 
     /// Whether the file has buffered data and no name. While `_writer` is held, the buffer stays open, so this host keeps EX.
@@ -135,6 +142,10 @@ impl FileIo {
     /// Writes the append buffer: all of it, or only full chunks. Returns `false` if it would have to wait, but `wait` is [`Wait::No`]; without
     /// `waits_for_space`, also if the LUN is full.
     fn write_appends(&self, inode: &Arc<OpenInode>, all: bool, wait: Wait, waits_for_space: bool) -> bool {
+        self.write_appends_as(Durability::Plain, inode, all, wait, waits_for_space)
+    }
+
+    fn write_appends_as(&self, durability: Durability, inode: &Arc<OpenInode>, all: bool, wait: Wait, waits_for_space: bool) -> bool {
         let appends = &inode.appends;
         // Stop at the current end, so that a continuous writer cannot starve an fsync.
         let goal = appends.end();
@@ -144,7 +155,7 @@ impl FileIo {
             let left = writer.chunk.take();
             let is_left = left.is_some();
             let Some(mut chunk) = left.or_else(|| appends.next_chunk(all, &mut writer.spare)) else { return true };
-            if !self.finish_chunk(inode, &mut chunk, wait) {
+            if !self.finish_chunk(inode, &mut chunk, durability, wait) {
                 writer.chunk = Some(chunk);
                 drop(writer);
                 if !waits_for_space {
@@ -165,11 +176,11 @@ impl FileIo {
 
     /// Writes one chunk, or drops it after an error. Returns `false` if the LUN has no space now, or if it would have to wait for something else,
     /// but `wait` is [`Wait::No`]; call it again.
-    fn finish_chunk(&self, inode: &Arc<OpenInode>, chunk: &mut Chunk, wait: Wait) -> bool {
+    fn finish_chunk(&self, inode: &Arc<OpenInode>, chunk: &mut Chunk, durability: Durability, wait: Wait) -> bool {
         let appends = &inode.appends;
         let mut released_bytes = chunk.dirty();
         let mut is_lost = false;
-        let replies = match self.write_chunk(inode, chunk, wait) {
+        let replies = match self.write_chunk(inode, chunk, durability, wait) {
             Ok(true) => {
                 self.release_buffered(inode, &mut chunk.entries);
                 appends.chunk_written(chunk)
@@ -205,17 +216,12 @@ impl FileIo {
     }
 
     /// Writes one chunk and sets the new file size. Returns `false` if it would have to wait, but `wait` is [`Wait::No`]; call it again.
-    fn write_chunk(&self, inode: &Arc<OpenInode>, chunk: &mut Chunk, wait: Wait) -> Result<bool, FsError> {
+    fn write_chunk(&self, inode: &Arc<OpenInode>, chunk: &mut Chunk, durability: Durability, wait: Wait) -> Result<bool, FsError> {
         self.volume.check_active()?;
         let ino = inode.ino;
         let end = chunk.end();
         let access = InodeAccess::Borrowed;
-        let mut runs = Vec::new();
-        for blocks in chunk.block_ranges() {
-            let mapped = self.transact(inode, &access, wait, |tx| extent::map_all(tx, ino, blocks.start, blocks.end))?;
-            let Some((mapped, _)) = mapped else { return Ok(false) };
-            runs.extend(mapped);
-        }
+        let Some(mut runs) = self.map_chunk(inode, chunk, wait)? else { return Ok(false) };
         if runs.iter().any(|r| r.kind.write_target().is_none()) {
             return Err(FsError::Damaged { ino, what: "blocks of appended data are not allocated" });
         }
@@ -228,7 +234,14 @@ impl FileIo {
         }
         let upto = chunk.len.next_multiple_of(BLOCK_BYTES);
         chunk.data.bytes_mut()[chunk.len..upto].fill(0);
-        self.write_runs_concurrently(ino, &runs, &chunk.data.bytes()[..upto])?;
+        let mut distances = RELOCATION_DISTANCES_BLOCKS.into_iter();
+        while let Err(error) = self.write_runs_concurrently(ino, &runs, &chunk.data.bytes()[..upto], durability) {
+            let may_be_bad_blocks = matches!(error, FsError::Lun(_)) && !error.is_lun_full() && !error.is_loss_of_volume();
+            let (true, Some(distance)) = (may_be_bad_blocks, distances.next()) else { return Err(error) };
+            tracing::warn!(ino, offset = chunk.at, %error, "the LUN has rejected buffered data; writing it to other blocks");
+            let Some(relocated) = self.relocate_chunk(inode, chunk, (&runs, distance), wait)? else { return Ok(false) };
+            runs = relocated;
+        }
         let limit = self.transaction_limit();
         let mut rest = &runs[..];
         while !rest.is_empty() {
@@ -247,6 +260,37 @@ impl FileIo {
             rest = &rest[count..];
         }
         Ok(true)
+    }
+
+    /// The runs of a chunk. `None`: it would have to wait, but `wait` is [`Wait::No`].
+    fn map_chunk(&self, inode: &OpenInode, chunk: &Chunk, wait: Wait) -> Result<Option<Vec<Run>>, FsError> {
+        let mut runs = Vec::new();
+        for blocks in chunk.block_ranges() {
+            let mapped =
+                self.transact(inode, &InodeAccess::Borrowed, wait, |tx| extent::map_all(tx, inode.ino, blocks.start, blocks.end))?;
+            let Some((mapped, _)) = mapped else { return Ok(None) };
+            runs.extend(mapped);
+        }
+        Ok(Some(runs))
+    }
+
+    /// Replaces the unwritten blocks among the `runs` of a chunk, and returns the result of [`Self::map_chunk`]. A written block stays, because
+    /// it holds the previous end of the file, which may be durable.
+    fn relocate_chunk(
+        &self,
+        inode: &OpenInode,
+        chunk: &Chunk,
+        (runs, distance): (&[Run], u64),
+        wait: Wait,
+    ) -> Result<Option<Vec<Run>>, FsError> {
+        for run in runs {
+            let RunKind::Unwritten(at) = run.kind else { continue };
+            let relocate = |tx: &mut Tx<'_>| extent::relocate_unwritten(tx, inode.ino, run.logical..run.logical + run.len, at + distance);
+            if self.transact(inode, &InodeAccess::Borrowed, wait, relocate)?.is_none() {
+                return Ok(None);
+            }
+        }
+        self.map_chunk(inode, chunk, wait)
     }
 
     /// Writes what was appended before the call. Returns `false` if it would have to wait, but `wait` is [`Wait::No`].

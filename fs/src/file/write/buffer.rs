@@ -85,10 +85,10 @@ impl FileIo {
         let size_if_allowed = || {
             let size = loaded_size();
             // A loss closes the buffer, so this sees every one that precedes the write.
-            if self.unbuffered_reasons.load(Ordering::Acquire) == 0 && !has_lost_writes() { size } else { None }
+            if !self.is_gate_closed() && !has_lost_writes() { size } else { None }
         };
         let put = self.put_and_record(inode, (pos, place), data, size_if_allowed)?;
-        Some((access, put))
+        Some((access, PutResult { fills_last_block: place == Place::Holes && write_end == size, ..put }))
     }
 
     /// Copies the data into the buffer and, if the mount has a mirror, into the ring. It ends up in both or in neither.
@@ -121,6 +121,8 @@ impl FileIo {
     }
 
     /// Replies immediately, unless the buffer is full; then the reply waits until part of the buffer has been written.
+    ///
+    /// The write that fills the last block of a file waits for the whole buffer. It is the last call whose error `qemu-img convert` notices.
     pub(super) fn reply_buffered(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
@@ -134,6 +136,16 @@ impl FileIo {
         let len = write.request.len;
         let reply = write.reply;
         let reply = move |result: Result<(), FsError>| reply(result.map(|()| len));
+        if put.fills_last_block {
+            let io = Arc::clone(self);
+            let inode = Arc::clone(inode);
+            let known_losses = write.request.origin.known_losses();
+            return self.pool.spawn_disk(move || {
+                // On a full LUN, the data waits in the buffer.
+                let _ = io.has_stuck_appends(&inode);
+                reply(inode.write_losses.check(known_losses));
+            });
+        }
         if let Some(reply) = if put.is_full { inode.appends.delay(reply) } else { Some(reply) } {
             reply(Ok(()));
         }

@@ -219,7 +219,7 @@ mod tests {
         assert!(pool.admit(4096, || panic!("a small write waits")).is_none());
         let (waits, is_waiting) = std::sync::mpsc::channel();
         std::thread::scope(|scope| {
-            let next = scope.spawn(|| pool.admit_within(MIB, Duration::from_secs(600), || waits.send(()).expect("the test receives")));
+            let next = scope.spawn(|| pool.admit_within(MIB, Duration::from_mins(10), || waits.send(()).expect("the test receives")));
             is_waiting.recv().expect("it waits");
             assert!(!next.is_finished());
             running.pop();

@@ -100,9 +100,7 @@ impl FileIo {
             );
         }
         self.in_flight.fetch_sub(1, Ordering::AcqRel);
-        if durability == Durability::Plain || result.is_err() {
-            self.volume.note_data_write_of(ino);
-        }
+        self.note_write_of(ino, durability, result.is_ok());
         write.finish(result);
     }
 
@@ -125,9 +123,7 @@ impl FileIo {
         let io = Arc::clone(self);
         self.in_flight.fetch_add(1, Ordering::AcqRel);
         let join = Join::new(runs.len() + usize::from(leaf.is_some()), move |result| {
-            if durability == Durability::Plain || result.is_err() {
-                io.volume.note_data_write_of(ino);
-            }
+            io.note_write_of(ino, durability, result.is_ok());
             done(result.map_or_else(given_back, |()| Ok(Parts::new())).map_err(FsError::from));
             // An unmount waits for this counter, and then for the job that `done` may have started.
             io.in_flight.fetch_sub(1, Ordering::AcqRel);

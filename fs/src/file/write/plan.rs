@@ -174,7 +174,7 @@ fn is_overwrite(request: &WriteRequest, mapping: &FileMapping) -> bool {
 }
 
 /// A write with an unknown mapping does not qualify, because it may be an overwrite. An overwrite must not wait for space or for the end of
-/// a metadata pause in a batch of writes to holes.
+/// a freeze in a batch of writes to holes.
 fn is_allocating_write(request: &WriteRequest, mapping: &FileMapping) -> bool {
     let size = mapping.size;
     let end = request.end_block() * BLOCK_U64;

@@ -9,7 +9,7 @@
 
 use crate::error::FsError;
 use crate::file::OpenFile;
-use crate::file::io::{FROZEN, FileIo};
+use crate::file::io::FileIo;
 use crate::file::open::open_inode::OpenInode;
 use crate::file::qos::limiter::Job;
 use crate::file::write::pending::WriteReply;
@@ -26,17 +26,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl FileIo {
     pub(crate) fn is_gate_closed(&self) -> bool {
-        self.unbuffered_reasons.load(Ordering::Acquire) & FROZEN != 0
+        self.is_frozen.load(Ordering::Acquire)
     }
 
     /// From now on, new writes wait and no append buffer opens.
     pub(crate) fn close_gate(&self) {
-        self.unbuffered_reasons.fetch_or(FROZEN, Ordering::AcqRel);
+        self.is_frozen.swap(true, Ordering::AcqRel);
     }
 
     /// Starts the waiting writes, in the order of their arrival.
     pub(crate) fn open_gate(self: &Arc<Self>) {
-        self.unbuffered_reasons.fetch_and(!FROZEN, Ordering::AcqRel);
+        self.is_frozen.swap(false, Ordering::AcqRel);
         let writes = std::mem::take(&mut *self.waiting.for_thaw.lock());
         let io = Arc::clone(self);
         self.pool.spawn_disk(move || {
@@ -96,8 +96,7 @@ impl FileIo {
 
     /// Waits for the writes to a file that have passed the gate, ends FUSE bypass for it, and stores its modification time.
     pub(crate) fn finish_writes_to(&self, inode: &Arc<OpenInode>) -> Result<(), FsError> {
-        // A host that has only overwritten data may not have the lock for changing metadata yet.
-        self.volume.wait_until_changes_allowed()?;
+        self.volume.wait_until_changes_allowed();
         let hold = self.hold_exclusively(inode)?;
         let _io_guard = self.lock_exclusive(inode);
         let held = LockModes::from([(*inode.handle.name(), hold.mode())]);

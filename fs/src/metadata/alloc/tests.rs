@@ -245,7 +245,7 @@ fn a_double_free_is_reported_and_changes_nothing() {
         let e = kit.vol.run(|tx| free_data(tx, s, n)).unwrap_err();
         assert!(matches!(e, FsError::Corrupt(_)), "{s}+{n}: {e}");
     }
-    assert!(matches!(kit.vol.run(|tx| free_meta(tx, start + 20)).unwrap_err(), FsError::Invalid(_)));
+    std::assert_matches!(kit.vol.run(|tx| free_meta(tx, start + 20)).unwrap_err(), FsError::Invalid(_));
     let kit = kit.remount();
     assert_eq!(audit(&*kit.disk).data.len(), 54);
 }
@@ -655,7 +655,7 @@ fn a_search_of_a_failed_operation_leaves_no_hint() {
         assert_eq!(groups, [Some(0), Some(0), Some(1)]);
         Err::<(), _>(FsError::WouldBlock.into())
     });
-    assert!(matches!(cut_off, Err(FsError::WouldBlock)));
+    std::assert_matches!(cut_off, Err(FsError::WouldBlock));
     for group in [0, 0, 1] {
         assert_eq!(kit.sb().ag_of(make(&kit, root, 1).unwrap()), Some(group));
     }
@@ -689,13 +689,13 @@ fn a_full_volume_returns_enospc_after_one_search_of_each_group() {
     assert!(matches!(end, FsError::NoSpace), "{end}");
     assert!(runs.len() as u64 >= GROUPS, "{}", runs.len());
     let before = count();
-    assert!(matches!(take(), Err(FsError::NoSpace)));
+    std::assert_matches!(take(), Err(FsError::NoSpace));
     assert!(count() - before <= 1, "no host has freed blocks since");
     // Exactly one group has free blocks, and the allocator finds it.
     let (start, len) = runs[runs.len() - 3489];
     kit.vol.run(|tx| free_data(tx, start, len)).unwrap();
     assert_eq!(take().unwrap(), (start, len));
-    assert!(matches!(take(), Err(FsError::NoSpace)));
+    std::assert_matches!(take(), Err(FsError::NoSpace));
     assert!(count() - before < 30, "{}", count() - before);
     // All blocks are free, but none is usable yet. The allocator must not search any group for them.
     for (start, len) in &runs {
@@ -703,7 +703,7 @@ fn a_full_volume_returns_enospc_after_one_search_of_each_group() {
     }
     let before = count();
     let at_once = kit.vol.run_with(&mut Needs::new(), Wait::No, |tx| data(tx, None, 1 << 20, 1));
-    assert!(matches!(at_once, Ok(RunResult::WouldWait)));
+    std::assert_matches!(at_once, Ok(RunResult::WouldWait));
     assert!(take().is_ok());
     assert!(count() - before < 30, "{}", count() - before);
 }

@@ -363,7 +363,7 @@ pub(super) fn walk(tx: &mut Tx<'_>, dir: Ino, seen: &mut dyn FnMut(BlockNo, u16)
         seen: &mut dyn FnMut(BlockNo, u16),
     ) -> Step<()> {
         let entries = view(tx, dir, at, level)?.to_vec();
-        assert!(entries.windows(2).all(|w| w[0].key < w[1].key), "keys ascend");
+        assert!(entries.array_windows().all(|[left, right]| left.key < right.key), "keys ascend");
         for (n, e) in entries.iter().enumerate() {
             let from = if n == 0 { low } else { e.key };
             let to = entries.get(n + 1).map_or(high, |next| next.key);

@@ -98,7 +98,7 @@ fn run(seed: u64, ops: usize, cuts: usize) {
         } else {
             check_all(&kit, &found, seed);
             assert!(
-                states[low..=high].windows(2).any(|w| between(&w[0], &found, &w[1])),
+                states[low..=high].array_windows().any(|[left, right]| between(left, &found, right)),
                 "seed {seed} cut {at}: no state between {low} and {high}"
             );
         }

@@ -165,7 +165,7 @@ mod tests {
                     }
                 }
                 assert_eq!(model(&list), expected, "seed {seed}");
-                assert!(list.windows(2).all(|w| w[0].end() <= w[1].logical), "seed {seed}");
+                assert!(list.array_windows().all(|[left, right]| left.end() <= right.logical), "seed {seed}");
             }
         }
     }

@@ -471,6 +471,23 @@ pub fn allocate(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, want_total: u64
     allocate_with(tx, ino, start, len, Placement::Contiguous { want_total })
 }
 
+/// Gives a short range of unwritten blocks another location, at `goal` if that is free. The old blocks cannot be chosen again, because their
+/// release is not durable yet.
+pub(crate) fn relocate_unwritten(tx: &mut Tx<'_>, ino: Ino, blocks: Range<u64>, goal: BlockNo) -> Step<()> {
+    let mut rest = Some(blocks.start);
+    while let Some(start) = rest {
+        rest = punch(tx, ino, start, blocks.end, usize::MAX)?;
+    }
+    let goal = tx.sb.ag_of(goal).map(|_| goal);
+    let mut logical = blocks.start;
+    while logical < blocks.end {
+        let (physical, len) = alloc::data(tx, goal, blocks.end - logical, 1)?;
+        insert(tx, ino, Extent { logical, physical, len: len as u32, flags: EXTENT_UNWRITTEN })?;
+        logical += len;
+    }
+    Ok(())
+}
+
 /// How new blocks are chosen.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Placement {

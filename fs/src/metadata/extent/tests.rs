@@ -50,7 +50,7 @@ fn walk(tx: &mut Tx<'_>, ino: Ino) -> Step<(BTreeSet<BlockNo>, Vec<Extent>)> {
             todo.extend(list.iter().rev().map(|e| (level - 1, e.child)));
         }
     }
-    assert!(extents.windows(2).all(|w| w[0].end() <= w[1].logical), "extents in order");
+    assert!(extents.array_windows().all(|[left, right]| left.end() <= right.logical), "extents in order");
     let data: u64 = extents.iter().map(|e| u64::from(e.len)).sum();
     assert_eq!(i.blocks, data + nodes.len() as u64, "blocks counted");
     Ok((nodes, extents))
@@ -288,11 +288,11 @@ fn mapping_twice_is_refused() {
     allocate_all(&kit, ino, 10, 10).unwrap();
     for (logical, len) in [(10, 1), (5, 6), (19, 5), (0, 100), (12, 3)] {
         let e = Extent { logical, physical: kit.sb().ag_start + 5000, len, flags: 0 };
-        assert!(matches!(kit.vol.run(|tx| insert(tx, ino, e)).unwrap_err(), FsError::Damaged { .. }));
+        std::assert_matches!(kit.vol.run(|tx| insert(tx, ino, e)).unwrap_err(), FsError::Damaged { .. });
     }
     for (logical, len) in [(0, 0), (u64::MAX - 1, 5), (0, u32::MAX)] {
         let e = Extent { logical, physical: kit.sb().ag_start + 5000, len, flags: 0 };
-        assert!(matches!(kit.vol.run(|tx| insert(tx, ino, e)).unwrap_err(), FsError::Invalid(_)));
+        std::assert_matches!(kit.vol.run(|tx| insert(tx, ino, e)).unwrap_err(), FsError::Invalid(_));
     }
 }
 
@@ -408,5 +408,5 @@ fn a_freed_inode_is_stale() {
     let kit = kit();
     let ino = make_file(&kit);
     kit.vol.run(|tx| inode::update(tx, ino, |i| i.mode = 0)).unwrap();
-    assert!(matches!(kit.vol.run(|tx| inode::get(tx, ino)).unwrap_err(), FsError::Stale));
+    std::assert_matches!(kit.vol.run(|tx| inode::get(tx, ino)).unwrap_err(), FsError::Stale);
 }

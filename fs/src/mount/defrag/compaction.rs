@@ -9,7 +9,6 @@ use crate::metadata::transaction::LockModes;
 use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::Mode;
 use luna_format::Ino;
-use luna_format::cluster::COMPACTION_LEVEL;
 use luna_format::inode::Inode;
 use std::ops::Range;
 
@@ -23,8 +22,7 @@ impl Defragmenter<'_> {
 
     pub(super) fn plan_compaction(&self, ino: Ino, may_unshare: bool) -> Result<Compaction, FsError> {
         let image = self.fields_of(ino)?;
-        let first = self.fs.has_level(COMPACTION_LEVEL).then_some((ino, image));
-        let line = std::iter::successors(first, |(child, fields)| Some((fields.origin, self.origin_of(*child, fields)?)));
+        let line = std::iter::successors(Some((ino, image)), |(child, fields)| Some((fields.origin, self.origin_of(*child, fields)?)));
         Ok(Compaction { ino, image, ancestors: line.skip(1).map(|(_, fields)| fields.own_from).collect(), may_unshare })
     }
 

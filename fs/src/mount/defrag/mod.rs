@@ -85,7 +85,7 @@ impl Defragmenter<'_> {
     /// end anywhere, and the next one skips what is contiguous by then. Waits for other hosts.
     ///
     /// # Errors
-    /// `Stale`: the file was removed. `Invalid`: it is a snapshot or not a regular file. `NotSupported`: the volume has feature level 1.
+    /// `Stale`: the file was removed. `Invalid`: it is a snapshot or not a regular file.
     /// `NoSpace`: the volume or its quota is nearly full. Also the errors of the LUN.
     pub fn defragment(&self, ino: Ino, offset: u64) -> Result<DefragStep, FsError> {
         self.defragment_step(ino, offset, Rewrite::Always)
@@ -108,7 +108,6 @@ impl Defragmenter<'_> {
     }
 
     fn defragment_step(&self, ino: Ino, offset: u64, rewrite: Rewrite) -> Result<DefragStep, FsError> {
-        self.fs.snapshots().require_level()?;
         let found = self.fs.run_reading([ino], |tx| {
             version::require_image(tx, ino)?;
             survey(tx, ino, offset / WINDOW_BYTES)
@@ -190,8 +189,7 @@ impl Defragmenter<'_> {
     /// Keeps the reaper and rollbacks away from a file during a relocation, and counts the result.
     fn while_open(&self, inode: &OpenInode, relocate: impl FnOnce() -> Result<Relocated, FsError>) -> Result<Relocated, FsError> {
         let file = self.fs.open_wait(inode.ino, libc::O_RDONLY)?;
-        // A host of an earlier release tells only by this lock that it has the image attached.
-        let done = self.fs.snapshots().while_detached(&[inode.ino], relocate);
+        let done = relocate();
         self.fs.close(file);
         done.inspect(|done| _ = self.state.moved_blocks.fetch_add(done.blocks, Ordering::Relaxed))
     }

@@ -96,7 +96,6 @@ impl Defragmenter<'_> {
     /// # Errors
     /// As for [`Self::defragment`].
     pub fn defragment_within_budget(&self, ino: Ino, changed_bytes: u64) -> Result<DefragStep, FsError> {
-        self.fs.snapshots().require_level()?;
         let image = self.fs.run_reading([ino], |tx| version::require_image(tx, ino).and_then(|_| inode::get(tx, ino)))?;
         // A snapshot that was just deleted has freed homes.
         self.fs.volume.reclaim_all()?;

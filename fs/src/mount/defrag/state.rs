@@ -19,12 +19,7 @@ pub(crate) struct DefragPolicy {
 
 impl Default for DefragPolicy {
     fn default() -> Self {
-        Self {
-            first_delay: Duration::from_secs(4 * 3600),
-            interval: Duration::from_secs(24 * 3600),
-            max_percent: 2,
-            min_seeks_for_rewrite: 16,
-        }
+        Self { first_delay: Duration::from_hours(4), interval: Duration::from_hours(24), max_percent: 2, min_seeks_for_rewrite: 16 }
     }
 }
 

@@ -145,13 +145,15 @@ impl Freeing<'_> {
         self.fs.freeing.lock().jobs.get(&ino).is_some_and(|job| job.reaping.is_some())
     }
 
-    /// Whether a job may free space in this quota, or anywhere if there is none.
-    pub(super) fn has_jobs_in(&self, quota: Option<BlockNo>) -> bool {
-        self.fs.freeing.lock().jobs.values().any(|job| job.may_free_in(quota))
+    /// Whether a job or a delegated sweep may free space in this quota, or anywhere if there is none. The files `except` do not count.
+    pub(super) fn may_free_in(&self, quota: Option<BlockNo>, except: &[Ino]) -> bool {
+        let queue = self.fs.freeing.lock();
+        let jobs = queue.jobs.iter().filter(|(_, job)| job.may_free_in(quota)).map(|(ino, _)| ino);
+        jobs.chain(queue.delegations.keys()).any(|ino| !except.contains(ino))
     }
 
-    pub(super) fn has_delegations(&self) -> bool {
-        !self.fs.freeing.lock().delegations.is_empty()
+    fn has_jobs(&self) -> bool {
+        !self.fs.freeing.lock().jobs.is_empty()
     }
 
     pub(super) fn has_sweeps(&self) -> bool {

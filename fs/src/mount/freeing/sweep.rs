@@ -1,7 +1,7 @@
 //! One turn of a sweep, which frees the blocks on a version's deadlist that it has owned since a snapshot was deleted.
 //!
 //! Invariants:
-//! - A sweep gives up the image's lock before it waits for a metadata pause or a freeze to end, or longer than [`MAX_LOCK_WAIT`] for
+//! - A sweep gives up the image's lock before it waits for a freeze to end, or longer than [`MAX_LOCK_WAIT`] for
 //!   another host. Otherwise a reader on a third host would queue behind it, and the guest behind that reader.
 //! - A cursor is used only while nothing else can have removed blocks from the deadlist: this host has kept the image's lock in some mode,
 //!   and the [`ListState`] is unchanged. Otherwise it could lead to freed blocks.

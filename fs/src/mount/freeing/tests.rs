@@ -83,7 +83,7 @@ fn step(fs: &Fs, sweep: &mut Sweep, ino: Ino) -> TurnEnd {
 
 fn finish(fs: &Arc<Fs>) {
     assert_eq!(reaper::sweep(&fs.volume, 0).expect("orphans").failed, 0);
-    assert!(fs.pool.drain(Duration::from_secs(300)));
+    assert!(fs.pool.drain(Duration::from_mins(5)));
     assert!(fs.run(|tx| dir::list(tx, tx.sb.orphan_dir(0), 0, 9)).expect("list").is_empty());
     assert_eq!(fs.freeing().backlog().files, 0);
 }
@@ -154,7 +154,7 @@ fn a_large_deletion_leaves_the_reaper_free_and_stops_for_an_unmount() {
     unlink(&fs, "image");
     fs.stopping.store(true, Ordering::Release);
     assert_eq!(reaper::reap(&fs.volume, large).expect("reap"), Reaped::Queued);
-    assert!(fs.pool.drain(Duration::from_secs(300)));
+    assert!(fs.pool.drain(Duration::from_mins(5)));
     let backlog = fs.freeing().backlog();
     assert!(backlog.files == 1 && (backlog.bytes / BLOCK_U64).abs_diff(free_before - fs.volume.space().1) < 100, "{backlog:?}");
     assert_consistent(&fs, &disk);

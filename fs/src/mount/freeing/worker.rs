@@ -51,7 +51,7 @@ impl Freeing<'_> {
             // The daemon does not see the I/O of attached images.
             let are_guests_busy = served != served_before || self.fs.inodes.all().iter().any(|inode| inode.is_attached());
             served_before = served;
-            if are_guests_busy && self.has_jobs_in(None) && !self.is_space_needed() {
+            if are_guests_busy && self.has_jobs() && !self.is_space_needed() {
                 volume.sleep((took * PAUSE_FACTOR).min(MAX_PAUSE));
             }
         }
@@ -77,7 +77,7 @@ impl Freeing<'_> {
         };
         if end == TurnEnd::Unfinished {
             self.write_changes()?;
-            self.fs.volume.wait_until_changes_allowed()?;
+            self.fs.volume.wait_until_changes_allowed();
         }
         Ok(end)
     }

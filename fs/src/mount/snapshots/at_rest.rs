@@ -16,7 +16,6 @@ use crate::metadata::rule::Rule;
 use crate::metadata::transaction::Tx;
 use crate::metadata::version;
 use crate::volume::{Needs, RunResult, Wait};
-use luna_dlm::posix::PosixError;
 use luna_dlm::{LockError, Mode, Name};
 use luna_format::{Ino, Kind};
 use luna_journal::Sequence;
@@ -29,16 +28,6 @@ pub(super) const MAX_ATTEMPTS: u64 = 1000;
 /// The time limit for each pass that frees unused blocks of one image before a snapshot. A fast writer keeps staging new ones.
 const MAX_FREEING_TIME: Duration = Duration::from_secs(5);
 
-/// The byte-range lock in which a host of an earlier release locks the byte of its slot while it has the image attached. It cannot collide
-/// with an application's lock, because `!ino` is not an inode number.
-fn legacy_attachment_lock(ino: Ino) -> Name {
-    lock_names::posix(!ino)
-}
-
-fn refused(e: PosixError) -> FsError {
-    if matches!(e, PosixError::Withdrawn) { FsError::Withdrawn(e.to_string()) } else { FsError::Busy }
-}
-
 /// The files of a change that needs them at rest.
 pub(super) struct AtRest<'a> {
     /// No write to them is in flight, and their trees are on the LUN.
@@ -50,20 +39,6 @@ pub(super) struct AtRest<'a> {
 }
 
 impl Snapshots<'_> {
-    /// Runs `f` while no host of an earlier release has one of the images attached: its kernel would keep overwriting inherited blocks.
-    pub(crate) fn while_detached<T>(&self, images: &[Ino], f: impl FnOnce() -> Result<T, FsError>) -> Result<T, FsError> {
-        // Each call needs its own lock owner, because several may run concurrently.
-        let owner = self.state.next_owner.fetch_add(1, Ordering::Relaxed);
-        let lock =
-            |ino: &Ino| self.fs.posix.setlk(&legacy_attachment_lock(*ino), owner, 0, u64::from(u16::MAX), false, false, 0).map_err(refused);
-        let result = images.iter().try_for_each(lock).and_then(|()| f());
-        for ino in images {
-            // This fails only if this host has withdrawn, in which case the others remove its locks.
-            let _ = self.fs.posix.unlock(&legacy_attachment_lock(*ino), owner, 0, u64::MAX);
-        }
-        result
-    }
-
     /// Runs a change while no write to these files is in flight, and the trees of the images are on the LUN.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use crate::error::{FsError, Step};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::Tx;
 use crate::metadata::version::{self, require_empty};
-use crate::metadata::{acl, inode, orphan, protection};
+use crate::metadata::{acl, inode, orphan, protection, xattr};
 use crate::mount::file_identity::{File, require_same};
 use luna_format::Ino;
 use luna_format::attribute::{self, MakeAction, MakeRequest};
@@ -16,8 +16,6 @@ use luna_journal::Sequence;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Feature level of a volume that can have snapshots.
-const MIN_FEATURE_LEVEL: u32 = 2;
 /// How long a rollback waits for the last close of its image to finish.
 const MAX_CLOSE_WAIT: Duration = Duration::from_secs(1);
 
@@ -110,18 +108,13 @@ impl Snapshots<'_> {
     }
 
     fn snapshot_announced(&self, group: (u32, u64), count: usize) -> Result<Sequence, FsError> {
-        let pairs = self.state.announced.lock().remove(&group).map(|pending| pending.pairs).unwrap_or_default();
+        let pairs = self.state.announced.lock().remove(&group).map_or_default(|pending| pending.pairs);
         if pairs.len() != count {
             // The others are on another mount, or were announced too long ago.
             return Err(FsError::Stale);
         }
         let (caller, _) = group;
         self.snapshot_files(&pairs, caller)
-    }
-
-    pub(crate) fn require_level(&self) -> Result<(), FsError> {
-        self.fs.follow_level();
-        if self.fs.has_level(MIN_FEATURE_LEVEL) { Ok(()) } else { Err(FsError::NotSupported("snapshots: the volume has feature level 1")) }
     }
 
     /// Atomically snapshots several images. Each pair is an image and the new, empty file that becomes its snapshot.
@@ -135,17 +128,19 @@ impl Snapshots<'_> {
     }
 
     fn snapshot_files(&self, files: &[(File, File)], caller: u32) -> Result<Sequence, FsError> {
-        self.require_level()?;
         let (images, new): (Vec<Ino>, Vec<Ino>) = files.iter().map(|(image, target)| (image.ino, target.ino)).unzip();
         let take_snapshots = |tx: &mut Tx<'_>| {
             files.iter().try_for_each(|(image, target)| {
                 require_same(tx, &[*image, *target])?;
+                // A rollback keeps the former content of a damaged image in a file that it has marked beforehand.
+                if !self.fs.is_damaged(tx, target.ino)? {
+                    self.fs.require_whole(tx, image.ino)?;
+                }
                 version::snapshot(tx, image.ino, target.ino)?;
                 copy_acl(tx, image.ino, target.ino, caller)
             })
         };
-        let seq =
-            self.while_detached(&images, || self.change_at_rest(AtRest { images: &images, new: &new, closed: None }, take_snapshots))?;
+        let seq = self.change_at_rest(AtRest { images: &images, new: &new, closed: None }, take_snapshots)?;
         for target in &new {
             let snapshot = self.fs.inodes.get_or_insert(*target, &self.fs.volume.locks);
             snapshot.is_snapshot.store(true, Ordering::Release);
@@ -174,13 +169,13 @@ impl Snapshots<'_> {
 
     /// Clones `source` into `new`, and runs `then` in the same transaction.
     pub(crate) fn clone_file(&self, source: File, new: File, mut then: impl FnMut(&mut Tx<'_>) -> Step<()>) -> Result<Sequence, FsError> {
-        self.require_level()?;
         let from = source.ino;
         let target = new.ino;
         let mut then = |tx: &mut Tx<'_>| inode::store_writer_epoch(tx, target).and_then(|()| then(tx));
         let seq = if self.fs.run(|tx| Ok(inode::get(tx, from)?.flags & FLAG_SNAPSHOT != 0))? {
             self.change_at_rest(AtRest { images: &[], new: &[target], closed: None }, |tx| {
                 require_same(tx, &[source, new])?;
+                self.fs.require_whole(tx, from)?;
                 require_empty(tx, target)?;
                 version::inherit(tx, target, from)?;
                 then(tx)
@@ -189,6 +184,7 @@ impl Snapshots<'_> {
             let mut hidden = 0;
             let fork = |tx: &mut Tx<'_>| {
                 require_same(tx, &[source, new])?;
+                self.fs.require_whole(tx, from)?;
                 hidden = match version::unchanged_hidden_origin(tx, from)? {
                     Some(origin) => origin,
                     None => create_hidden_snapshot(tx, from)?,
@@ -198,7 +194,7 @@ impl Snapshots<'_> {
                 then(tx)
             };
             let files = AtRest { images: &[from], new: &[target], closed: None };
-            let seq = self.while_detached(&[from], || self.change_at_rest(files, fork))?;
+            let seq = self.change_at_rest(files, fork)?;
             self.sweep_if_needed(hidden)?;
             seq
         };
@@ -215,7 +211,6 @@ impl Snapshots<'_> {
     }
 
     pub(crate) fn roll_back_file(&self, to: File, snapshot: File) -> Result<(), FsError> {
-        self.require_level()?;
         let image = to.ino;
         let from = snapshot.ino;
         let mut end = self.fs.volume.monotonic() + MAX_CLOSE_WAIT;
@@ -227,6 +222,8 @@ impl Snapshots<'_> {
                 if !self.fs.io.disabled.contains(Rule::MarkAtRollback) {
                     inode::store_writer_epoch(tx, image)?;
                 }
+                self.fs.require_whole(tx, from)?;
+                xattr::remove_if_present(tx, image, attribute::LOST_WRITES.as_bytes())?;
                 let hidden = orphan::create(tx, image)?;
                 version::roll_back(tx, image, from, hidden)
             });
@@ -242,16 +239,17 @@ impl Snapshots<'_> {
                 other => break other?,
             }
         };
+        self.fs.io.losses.forget(image);
         self.fs.finish([image], seq)
     }
 
     /// Fails if these files do not qualify for a rollback. Changes nothing, and does not check whether the image is open.
     fn check_rollback(&self, image: File, snapshot: File) -> Result<(), FsError> {
-        self.require_level()?;
         self.fs.run_reading([image.ino, snapshot.ino], |tx| {
             require_same(tx, &[image, snapshot])?;
             version::require_image(tx, image.ino)?;
             protection::require_unprotected(&inode::get(tx, image.ino)?)?;
+            self.fs.require_whole(tx, snapshot.ino)?;
             let is_snapshot = inode::get(tx, snapshot.ino)?.flags & FLAG_SNAPSHOT != 0;
             if is_snapshot { Ok(()) } else { Err(FsError::Invalid("not a snapshot").into()) }
         })

@@ -69,11 +69,7 @@ impl Snapshots<'_> {
     pub fn report(&self, ino: Ino, name: &[u8], caller: u32) -> Result<Vec<u8>, FsError> {
         // A count takes the image's lock once for each block that it reads. On another host than the writer's, the lock would move back and
         // forth as often, and stall the guest's copy-on-write each time.
-        let remote = self.counted_image(ino, name).and_then(|image| {
-            let ask = |name| self.fs.volume.cluster.report_at_writer(image, ino, name);
-            // Release 0.3.0 knows only the form that waits.
-            ask(name).or_else(|| ask(waiting_form(str::from_utf8(name).ok()?)?.as_bytes()))
-        });
+        let remote = self.counted_image(ino, name).and_then(|image| self.fs.volume.cluster.report_at_writer(image, ino, name));
         match remote {
             Some(value) if value == STILL_COUNTING => Err(FsError::Busy),
             Some(value) if value == STILL_FREEING => Err(FsError::WouldBlock),

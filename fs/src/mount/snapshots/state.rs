@@ -7,13 +7,10 @@ use parking_lot::Mutex;
 use siphasher::sip::SipHasher13;
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 /// The state of [`super::Snapshots`].
 pub(crate) struct SnapshotState {
-    /// The owner ID for the next byte-range lock that a command takes.
-    pub(super) next_owner: AtomicU64,
     pub(super) hand_overs: Mutex<HandOvers>,
     pub(super) deadlist_counts: Mutex<DeadlistCounts>,
     /// The members of group snapshots that are not complete yet.
@@ -27,7 +24,6 @@ pub(crate) struct SnapshotState {
 impl Default for SnapshotState {
     fn default() -> Self {
         Self {
-            next_owner: AtomicU64::new(1),
             hand_overs: Mutex::default(),
             deadlist_counts: Mutex::default(),
             announced: Mutex::default(),

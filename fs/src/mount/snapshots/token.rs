@@ -13,7 +13,7 @@ use std::hash::BuildHasher;
 use std::time::Duration;
 
 /// How long a token is valid after it was read.
-const TOKEN_TTL: Duration = Duration::from_secs(60);
+const TOKEN_TTL: Duration = Duration::from_mins(1);
 
 impl Snapshots<'_> {
     /// The value of the extended attribute `user.luna.token`. `caller` is the user ID.

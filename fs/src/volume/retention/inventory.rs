@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A host trusts the wall clock only for images that it has watched for this long. By then, NTP has corrected a clock that was wrong at boot.
-const MIN_WATCHED: Duration = Duration::from_secs(600);
+const MIN_WATCHED: Duration = Duration::from_mins(10);
 
 /// The version that an image was made from, if that has no name either. It owns the blocks that its children share.
 #[derive(Clone, Copy, Debug)]
@@ -325,8 +325,8 @@ impl Inventory {
 mod tests {
     use super::*;
 
-    const HOUR: Duration = Duration::from_secs(3600);
-    const DAY: Duration = Duration::from_secs(86_400);
+    const HOUR: Duration = Duration::from_hours(1);
+    const DAY: Duration = Duration::from_hours(24);
     const DELETED_NS: i64 = 1_800_000_000_000_000_000;
 
     /// Whether an image that is kept for a day has expired. The wall clock showed `first_hours` after its deletion when this host first saw
@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn a_wrong_clock_neither_shortens_the_period_nor_makes_it_endless() {
         assert!(!has_expired(0, HOUR, 9000), "the clock has jumped ahead");
-        assert!(!has_expired(9000, Duration::from_secs(60), 9000), "the host has just booted with a wrong clock");
+        assert!(!has_expired(9000, Duration::from_mins(1), 9000), "the host has just booted with a wrong clock");
         assert!(!has_expired(9000, HOUR, 2), "that clock was corrected");
         assert!(!has_expired(-9000, HOUR * 23, -9000));
         assert!(has_expired(-9000, DAY, -9000), "the deletion seems to be in the future");

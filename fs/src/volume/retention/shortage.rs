@@ -250,7 +250,7 @@ impl Retention<'_> {
         // On a volume that nobody is filling, an image stays even if there is no headroom.
         let is_filling = free < self.state.last_free_blocks.swap(free, Ordering::Relaxed);
         let headroom = undelete_headroom_blocks(statfs(self.volume).blocks);
-        if is_filling && free < headroom && self.retained_blocks() > 0 && !self.volume.has_queued_space(Wanted::SomeBlocks) {
+        if is_filling && free < headroom && self.retained_blocks() > 0 && !self.volume.has_queued_space(Wanted::SomeBlocks, &[]) {
             self.free_until(headroom, Purpose::Headroom)?;
         }
         Ok(())

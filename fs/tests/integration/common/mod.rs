@@ -106,7 +106,7 @@ impl Mounted {
             queue: Arc::clone(&lun.queue),
             journal,
             locks: Arc::clone(&locks),
-            cluster: Arc::new(NoCluster::ALL_FEATURES),
+            cluster: Arc::new(NoCluster),
             discard: true,
         });
         let reaper = Reaper::start(Arc::clone(&volume)).expect("reaper");

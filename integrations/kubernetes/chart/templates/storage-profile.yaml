@@ -4,8 +4,7 @@ A job patches CDI's profile instead, and is retried until that exists.
 */ -}}
 {{- if include "luna.hasStorageProfile" . -}}
 {{- $name := printf "%s-profile" (include "luna.name" .) -}}
-{{- /* After 'helm upgrade --reuse-values' from 0.4.0, extraClasses and cloneStrategy are not set. */ -}}
-{{- $classes := concat (include "luna.classes" . | fromJsonArray) (default list .Values.storageProfile.extraClasses) -}}
+{{- $classes := concat (include "luna.classes" . | fromJsonArray) .Values.storageProfile.extraClasses -}}
 {{- $classes = default (list .Values.storageClass.name) $classes -}}
 {{ include "luna.account" (dict "name" $name "root" .) }}
 ---
@@ -58,7 +57,7 @@ spec:
             - --patch
             - |
               spec:
-                cloneStrategy: {{ default "csi-clone" .Values.storageProfile.cloneStrategy }}
+                cloneStrategy: {{ .Values.storageProfile.cloneStrategy }}
                 claimPropertySets:
                   - {accessModes: [ReadWriteMany], volumeMode: Block}
                   - {accessModes: [ReadWriteOnce], volumeMode: Block}

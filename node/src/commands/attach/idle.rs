@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// `luna attach --lock` announces a VM, whose QEMU opens the device a moment later. For this long, the attachment counts as in use.
-const START_TIME: Duration = Duration::from_secs(60);
+const START_TIME: Duration = Duration::from_mins(1);
 
 /// An attached image whose inode another host may have changed.
 struct Suspect {

@@ -86,7 +86,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: &At
         _ => None,
     };
     let warning = warning.into_iter().chain(mode_warning).reduce(|first, second| format!("{first}; {second}"));
-    Ok(Attachment::Done { device: disk.device.path().display().to_string(), bytes: disk.bytes(), warning })
+    Ok(Attachment { device: disk.device.path().display().to_string(), bytes: disk.bytes(), warning })
 }
 
 /// Attaches an open image, or grows its device if it is already attached. Takes `file` if a new attachment keeps it open.
@@ -191,7 +191,7 @@ pub(crate) fn watch_inherited(mount: &Arc<MountState>) -> Result<(), AttachError
     let doorbell = doorbell(mount)?;
     table.disks.values().for_each(|disk| watch_opens(&doorbell, disk));
     table.is_watched = start_watcher(mount, doorbell);
-    if table.is_watched { Ok(()) } else { Err(AttachError::NoWatcher) }
+    table.is_watched.ok_or(AttachError::NoWatcher)
 }
 
 /// Returns whether the thread has started.

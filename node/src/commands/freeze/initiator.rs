@@ -261,9 +261,9 @@ mod tests {
     fn the_verdict_names_the_cause_rather_than_a_change_of_the_log() {
         let unconfirmed = || Err(FreezeError::Unconfirmed { host: "hostc".into() });
         for symptom in [FreezeError::EventRecorded, FreezeError::MembershipChanged] {
-            assert!(matches!(verdict(Err(symptom), unconfirmed()), Err(FreezeError::Unconfirmed { .. })));
+            std::assert_matches!(verdict(Err(symptom), unconfirmed()), Err(FreezeError::Unconfirmed { .. }));
         }
-        assert!(matches!(verdict(Err(FreezeError::Interrupted), unconfirmed()), Err(FreezeError::Interrupted)));
+        std::assert_matches!(verdict(Err(FreezeError::Interrupted), unconfirmed()), Err(FreezeError::Interrupted));
     }
 
     #[test]

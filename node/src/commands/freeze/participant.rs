@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The time limit for [`Step::Flush`]. Writers do not wait yet, so it can be generous.
-pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_mins(1);
 /// A reservation ends after this time if the initiator has neither frozen nor thawed.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(FLUSH_TIMEOUT.as_secs() + 20);
 /// Writes in progress may use one part in this many of the time limit.
@@ -132,7 +132,7 @@ fn advance(part: &Participation, change: impl FnOnce(&mut Progress)) -> Result<(
 
 fn reserve(mount: &Arc<MountState>, initiator: Slot, terms: Terms) -> Result<(), FreezeError> {
     let membership = Membership::since(mount, terms.view_epoch);
-    let initiator_name = membership.members.iter().find(|host| host.slot == initiator).map(|host| host.name.clone()).unwrap_or_default();
+    let initiator_name = membership.members.iter().find(|host| host.slot == initiator).map_or_default(|host| host.name.clone());
     let had_link = mount.peers.is_up(initiator);
     let mut current = mount.freezes.current.lock();
     usable_fs(mount)?;

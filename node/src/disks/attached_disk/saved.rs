@@ -61,11 +61,6 @@ impl SavedDevice {
 }
 
 impl AttachedDisk {
-    /// The earliest version of the saved state that can describe this image.
-    pub(crate) fn state_version(&self) -> u32 {
-        if self.device.is_bare() || self.write_lock.holder().is_some() { 2 } else { 1 }
-    }
-
     /// Moves the image to the loop path, and keeps it there.
     pub(crate) fn hold(&self, ino: Ino) -> Result<HeldDisk<'_>, AttachError> {
         let mut resources = self.lock_with_timeout()?;

@@ -2,15 +2,14 @@
 
 use crate::disks::error::AttachError;
 use crate::error::NodeError;
-use luna_format::cluster::RESTART_LEVEL;
 use luna_fs::FsError;
 
 /// The cause of a refusal, and what to do.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages explain the variants")]
 pub enum RestartError {
-    #[error("the volume has feature level {level}; once all hosts run this version, raise it with 'luna tune {dir} level={RESTART_LEVEL}'")]
-    Level { level: u32, dir: std::path::PathBuf },
+    #[error("the feature level of the volume must be raised first; use the 'luna restart' of the new version, which does that")]
+    Level,
     #[error("the new version {0}; migrate the VMs, unmount the volume, and mount it with that version")]
     Incompatible(String),
     #[error("the volume is being unmounted, or is no longer on its mount point")]

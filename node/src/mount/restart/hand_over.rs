@@ -13,13 +13,12 @@ use crate::disks::placement::is_moving;
 use crate::error::NodeError;
 use crate::fencing::fencer::FenceCapability;
 use crate::mount::MountedHost;
-use crate::mount::threads::{finish_within, poll_within};
+use crate::mount::threads::poll_within;
 use crate::state::MountState;
 use crate::state::health::{full_luns, silent_luns};
 use crate::state::restarts::RestartRequest;
 use luna_cluster::Input;
 use luna_format::Block;
-use luna_format::cluster::RESTART_LEVEL;
 use luna_fs::fuse::FuseMount;
 use luna_fs::metadata::lock_names::{self, Class};
 use luna_fs::mount::Fs;
@@ -111,19 +110,7 @@ impl Restarter {
         let volume = Arc::clone(&fs.volume);
         let repair = move || crate::luns::scrub::repair_journal_header(&mount, &volume);
         run_within("reading the journal header", self.limits()?.preparation, repair)?.map_err(NodeError::from)?;
-        let has_lost_locks = self.mount.resumption.get().is_some_and(|resumption| resumption.mirror.has_lost_locks());
-        let state_version = self
-            .mount
-            .disks
-            .all()
-            .iter()
-            .map(|(_, disk)| disk.state_version())
-            .chain(has_lost_locks.then_some(saved::VERSION_WITH_LOST_LOCKS))
-            .max()
-            .unwrap_or(1);
-        let mut requirements = Requirements::new(self.mount.host.inspect(|core, _, _| core.settings().level), state_version);
-        requirements.rehearsal = Some(self.rehearsal()?);
-        Ok(requirements)
+        Ok(Requirements::new(self.mount.host.inspect(|core, _, _| core.settings().level), self.rehearsal()?))
     }
 
     /// Calls `exit` once the mount is at rest. Returns only if the restart is refused; the mount then continues.
@@ -152,10 +139,6 @@ impl Restarter {
     fn check_health(&self, fs: &Fs, fuse: &FuseMount) -> Result<(), RestartError> {
         let mount = &self.mount;
         fs.volume.check_active()?;
-        let level = mount.host.inspect(|core, _, _| core.settings().level);
-        if level < RESTART_LEVEL {
-            return Err(RestartError::Level { level: level.max(1), dir: mount.options.dir.clone() });
-        }
         if mount.is_leaving() || mount.departure.is_awaited() || !fuse.is_on_mount_point() {
             return Err(RestartError::Unmounted);
         }
@@ -311,5 +294,5 @@ fn run_within<T: Send + 'static>(
     limit: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, RestartError> {
-    finish_within(limit, work)?.ok_or(RestartError::Busy(what))
+    luna_sys::threads::finish_within("luna-pause", limit, work)?.ok_or(RestartError::Busy(what))
 }

@@ -2,8 +2,7 @@
 //!
 //! Invariants:
 //! - The names of all fields and variants, including those of nested types, are a stored format. `tests/golden/restart` pins them.
-//! - A new field needs a default. Earlier readers refuse it, unless it is below [`HINTS`].
-//! - Release 0.3.0 ignores unknown fields instead, so a change that it must not ignore needs a new [`STATE_VERSION`].
+//! - A new field needs a default. The previous release refuses it, unless it is below [`HINTS`].
 
 use super::error::RestartError;
 use crate::cluster::router::Inheritance;
@@ -13,7 +12,7 @@ use crate::devices::luns::SavedLun;
 use crate::disks::attached_disk::saved::SavedDisk;
 use crate::links::wire::WIRE;
 use luna_cluster::WireVersions;
-use luna_format::cluster::FEATURE_LEVEL;
+use luna_format::cluster::{FEATURE_LEVEL, MIN_MOUNTED_LEVEL};
 use luna_format::{BLOCK_U64, Block, Slot, VolumeId};
 use luna_fs::fuse::restart::SavedSession;
 use luna_fs::mount::SavedFs;
@@ -25,13 +24,11 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use zerocopy::IntoBytes;
 
-/// Version 2 adds the holders and the bare devices of attached images. A mount without them asks only for version 1, and can be downgraded.
-/// Version 3 is asked for while a process has lost a file lock, because earlier releases would let it go on.
-const STATE_VERSION: u32 = VERSION_WITH_LOST_LOCKS;
-pub(super) const VERSION_WITH_LOST_LOCKS: u32 = 3;
+/// Increase it for a change that a successor would not notice as an unknown field. 0.7.0 asks for a lower version if that suffices.
+const STATE_VERSION: u32 = 3;
 /// Below this key, a later release may store what its successor can do without.
 const HINTS: &str = "hints";
-/// A state with every optional part of version 1. The real one exists only during the pause, when it is too late for a refusal.
+/// A state with every optional part that the previous release can read. The real one exists only during the pause, when it is too late for a refusal.
 const TRIAL_STATE: &str = include_str!("saved/trial_state.json");
 
 /// The names of the descriptors, beginning with that of `/dev/fuse`.
@@ -96,18 +93,22 @@ pub struct Requirements {
     state_version: u32,
     feature_level: u32,
     wire_version: u16,
-    /// Release 0.3.0 neither sends nor checks this.
-    trial_state: Option<String>,
-    /// Likewise.
-    pub(super) rehearsal: Option<Rehearsal>,
+    trial_state: String,
+    rehearsal: Rehearsal,
 }
 
 impl Requirements {
-    pub(super) fn new(feature_level: u32, state_version: u32) -> Self {
-        Self { state_version, feature_level, wire_version: WIRE.min, trial_state: Some(TRIAL_STATE.into()), rehearsal: None }
+    pub(super) fn new(feature_level: u32, rehearsal: Rehearsal) -> Self {
+        Self { state_version: STATE_VERSION, feature_level, wire_version: WIRE.min, trial_state: TRIAL_STATE.into(), rehearsal }
     }
 
-    /// Fails unless this executable meets them.
+    /// Opens and reads the volume as a successor would.
+    pub fn rehearse(&self) -> Result<(), RestartError> {
+        self.rehearsal.run()?;
+        Ok(())
+    }
+
+    /// Fails unless this executable understands the daemon and the other hosts.
     pub fn check(&self) -> Result<(), RestartError> {
         const UNREADABLE: &str = "cannot read the state of the running daemon";
         let incompatible = |cause: &str| RestartError::Incompatible(cause.to_owned());
@@ -117,15 +118,13 @@ impl Requirements {
         if self.feature_level > FEATURE_LEVEL {
             return Err(incompatible("does not support the feature level of the volume"));
         }
+        if self.feature_level < MIN_MOUNTED_LEVEL {
+            return Err(RestartError::Level);
+        }
         if !WIRE.meets(WireVersions { min: self.wire_version, max: self.wire_version }) {
             return Err(incompatible("does not speak the protocol of the other hosts"));
         }
-        if let Some(state) = &self.trial_state {
-            SavedMount::decode(state.as_bytes()).map_err(|error| incompatible(&format!("{UNREADABLE} ({error})")))?;
-        }
-        if let Some(rehearsal) = &self.rehearsal {
-            rehearsal.run()?;
-        }
+        SavedMount::decode(self.trial_state.as_bytes()).map_err(|error| incompatible(&format!("{UNREADABLE} ({error})")))?;
         Ok(())
     }
 }
@@ -135,7 +134,7 @@ pub(super) fn feed_watchdog(descriptors: &Descriptors) -> std::io::Result<()> {
     descriptors.0.get(WATCHDOG).map_or(Ok(()), |device| Watchdog::inherit(device.try_clone()?.into()).feed())
 }
 
-/// Passes on a copy of the membership log. A successor of release 0.3.0 ignores it.
+/// Passes on a copy of the membership log.
 pub(super) fn put_log(descriptors: &mut Descriptors, log: &[Block]) -> std::io::Result<()> {
     let file = File::from(memfd_create("luna-log", MemfdFlags::CLOEXEC)?);
     file.write_all_at(log.as_bytes(), 0)?;

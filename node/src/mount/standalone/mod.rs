@@ -62,13 +62,13 @@ pub fn mount(options: &MountOptions) -> Result<StandaloneMount, StandaloneError>
 }
 
 fn start_file_system(opened: &OpenVolume, options: &MountOptions) -> Result<Arc<Fs>, NodeError> {
-    let OpenVolume { id, sb, settings, .. } = *opened;
+    let OpenVolume { id, sb, .. } = *opened;
     let Lun { disk, queue, .. } = Lun::inline(Arc::clone(&opened.view) as _);
     // The slot only names a journal, which is never touched.
     let slot = 0;
     let journal = Journal::read_only(Arc::clone(&disk), id, sb.journal_region(slot), slot);
     let locks = LockCache::local();
-    let cluster = Arc::new(NoCluster { feature_level: settings.level });
+    let cluster = Arc::new(NoCluster);
     let volume =
         Volume::new(VolumeConfig { sb, id, slot, epoch: 0, disk, queue, journal, locks: Arc::clone(&locks), cluster, discard: false });
     let weak = Arc::downgrade(&volume);
@@ -78,7 +78,6 @@ fn start_file_system(opened: &OpenVolume, options: &MountOptions) -> Result<Arc<
     }
     // There is no reaper, so orphans keep their blocks.
     let fs = Fs::new(Arc::clone(&volume), PosixClient::local(), Arc::new(|_| ()));
-    fs.follow_level();
     super::memory::limit_caches(&fs, options.cache)?;
     locks.set_hooks(fs.hooks());
     volume.read_unknown_groups();
@@ -87,7 +86,7 @@ fn start_file_system(opened: &OpenVolume, options: &MountOptions) -> Result<Arc<
 
 fn fixed_status(opened: &OpenVolume, options: &MountOptions) -> Status {
     let volume = status::Volume {
-        id: format!("{:032x}", u128::from_be_bytes(opened.id)),
+        id: hex::encode(opened.id),
         label: opened.sb.label_text(),
         lun: opened.luns.join(" + "),
         luns: opened.luns.clone(),

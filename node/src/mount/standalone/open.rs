@@ -71,7 +71,7 @@ pub(super) fn open(options: &MountOptions) -> Result<OpenVolume, StandaloneError
     drop(reminder);
 
     let front = found.map.as_ref().map_or(0, |map| usize::from(map.front.first.lun));
-    let beats = witnesses.get(&front).map(Witness::beats).unwrap_or_default();
+    let beats = witnesses.get(&front).map_or_default(Witness::beats);
     wait_for_heartbeats(&beats);
     require_unchanged(&witnesses)?;
     let content = read_content(&span);
@@ -128,7 +128,7 @@ fn read_content(span: &Span) -> Result<Content, StandaloneError> {
     if record.map_or(0, |record| record.map.version) != span.map().map_or(0, |map| map.version) {
         return Err(StandaloneError::InUse("its map was modified".into()));
     }
-    let settings = record.map(|record| record.settings).unwrap_or_default();
+    let settings = record.map_or_default(|record| record.settings);
     if settings.level > FEATURE_LEVEL {
         return Err(StandaloneError::Level { level: settings.level, supported: FEATURE_LEVEL });
     }

@@ -1,4 +1,4 @@
-//! The mirrors of earlier releases still lead to their open files. `tests/golden/restart/crash_with_open_files.py` describes them.
+//! The mirror of the previous release still leads to its open files. `tests/golden/restart/crash_with_open_files.py` describes it.
 
 use super::*;
 use luna_dlm::{LockCache, PosixClient};
@@ -42,7 +42,7 @@ fn recover(release: &Path) -> (Arc<Fs>, Sequence) {
     let dirty = (0..sb.slots as u16).map(plan).find(|plan| !plan.is_clean()).unwrap();
     dirty.replay(&*disk, &InFlightWrites::NONE).unwrap();
     let journal = Journal::open(disk.clone(), id, sb.journal_region(0), 0, 100).unwrap();
-    let cluster = Arc::new(NoCluster::ALL_FEATURES);
+    let cluster = Arc::new(NoCluster);
     let locks = LockCache::local();
     let config = VolumeConfig { sb, id, slot: 0, epoch: 100, disk: disk.clone(), queue: disk, journal, locks, cluster, discard: false };
     (Fs::new(Volume::new(config), PosixClient::local(), Arc::new(|_| ())), dirty.end_sequence())

@@ -56,7 +56,7 @@ impl Sink {
     /// Waits for `n` messages. Returns all messages received.
     pub fn wait(&self, n: usize) -> Vec<(Slot, Incarnation, Vec<u8>)> {
         let mut got = self.got.lock().unwrap();
-        let end = Instant::now() + Duration::from_secs(60);
+        let end = Instant::now() + Duration::from_mins(1);
         while got.len() < n {
             assert!(Instant::now() < end, "received only {} of {n} messages", got.len());
             got = self.bell.wait_timeout(got, Duration::from_secs(1)).unwrap().0;

@@ -106,6 +106,6 @@ fn qcow2_rate(image: &qcow2::Image, job: Job) -> anyhow::Result<f64> {
     let count = if job.depth == 1 { 200 } else { 2000 };
     let options = format!("bench -w -f qcow2 -t none -i native -c {count} -d {} -s {BLOCK_BYTES} -S {QCOW2_STEP_BYTES}", job.depth);
     let output = tool("qemu-img", &options.split(' ').chain([image.path.as_str()]).collect::<Vec<_>>())?;
-    let seconds = output.lines().find_map(|line| line.strip_prefix("Run completed in ")?.strip_suffix(" seconds.")?.parse::<f64>().ok());
+    let seconds = output.lines().find_map(|line| line.strip_circumfix("Run completed in ", " seconds.")?.parse::<f64>().ok());
     Ok(f64::from(count) / seconds.with_context(|| format!("qemu-img bench printed no duration: {output}"))?)
 }

@@ -85,8 +85,7 @@ impl Row {
 
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cells =
-            [&self.luna, &self.noautodefrag, &self.qcow2].map(|cell| cell.as_ref().map_or(String::new(), |cell| cell.text(self.unit)));
+        let cells = [&self.luna, &self.noautodefrag, &self.qcow2].map(|cell| cell.as_ref().map_or_default(|cell| cell.text(self.unit)));
         write!(f, "| {} | {} | {} |", self.title, cells.join(" | "), self.goal)
     }
 }

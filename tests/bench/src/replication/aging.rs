@@ -90,6 +90,6 @@ fn defragment(image: &Path) -> anyhow::Result<()> {
 
 /// Fails over to the target. Returns the first image of the set there.
 fn restore_first_image(target: &Site, set: &Set) -> anyhow::Result<PathBuf> {
-    world::run(Command::new(luna_bin()).arg("restore").arg(&set.target_dir))?;
+    world::run(Command::new(luna_bin()).args(["replica", "failover"]).arg(&set.target_dir))?;
     Ok(target.dir().join(set.images[0].file_name().unwrap_or_default()))
 }

@@ -43,7 +43,7 @@ pub(super) fn run(plan: &Plan) -> anyhow::Result<()> {
     let sets = [sites.source.dir(), &second].map(|host| Set::new(host, sites.target.dir(), "replica", vec![host.join(REPLICATED)]));
     sets[0].send(PIPE)?;
 
-    table::header(&format!("A guest's random 4 KiB writes to {} at queue depth 1, `--every {}s`", mib(image_bytes), plan.interval));
+    table::header(&format!("A guest's random 4 KiB writes to {} at queue depth 1, sent every {} s", mib(image_bytes), plan.interval));
     for iops in [Some(plan.iops), None] {
         let round = |_| {
             let plain = phase(plan, &sites, &plain, iops, None)?;

@@ -26,7 +26,7 @@ const MAX_IMAGES_PER_SET: u64 = 32;
 const MAX_TARGET_PERCENT: u64 = 70;
 /// Interval of the checks for space. It gives a deletion the time to show in the free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+const PROGRESS_INTERVAL: Duration = Duration::from_mins(1);
 /// Number of different errors that the report quotes.
 const MAX_QUOTED_ERRORS: usize = 5;
 
@@ -133,7 +133,7 @@ impl Run<'_> {
     }
 
     fn sample(&self) -> Sample {
-        let senders: Vec<u32> = self.services.iter().map(Service::pid).collect();
+        let loops: Vec<u32> = self.services.iter().map(Service::pid).collect();
         Sample {
             time: guest::now(),
             tally: self.guests.tally(),
@@ -141,8 +141,7 @@ impl Run<'_> {
             cpu_seconds: vec![
                 ("source daemon", cpu::own_seconds(&[self.sites.source.mount.daemon])),
                 ("target daemon", cpu::own_seconds(&[self.sites.target.mount.daemon])),
-                ("senders", cpu::own_seconds(&senders)),
-                ("receivers", cpu::children_seconds(&senders)),
+                ("senders and receivers", cpu::children_seconds(&loops)),
                 ("NBD servers", cpu::own_seconds(&self.sites.both().map(|site| site.server.pid))),
                 ("guests", cpu::own_seconds(&[std::process::id()])),
                 ("idle", cpu::idle_seconds()),
@@ -202,7 +201,7 @@ impl Run<'_> {
         let Plan { images, image_mib, sets, iops, interval, .. } = self.plan;
         let seconds = end.time - start.time;
         table::header(&format!(
-            "Lag: {images} images of {image_mib} MiB in {sets} sets, each with {iops} writes a second, `--every {interval}s`, for {seconds:.0} s"
+            "Lag: {images} images of {image_mib} MiB in {sets} sets, each with {iops} writes a second, sent every {interval} s, for {seconds:.0} s"
         ));
         let arrivals = end.arrivals();
         let window = end.window_since(start);

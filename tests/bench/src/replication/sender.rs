@@ -1,4 +1,4 @@
-//! A replication set, and `luna send` for it: once, or as a service whose output is collected.
+//! A replication set, and `luna send` for it: once, or in a loop whose output is collected.
 
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::os::unix::process::CommandExt;
@@ -20,7 +20,17 @@ use crate::world;
 /// The `--via` of a plain pipe. The paths of programs travel in the environment, so that they need no quoting.
 pub(super) const PIPE: &str = r#"exec "$LUNA" receive"#;
 /// Time limit for the first recovery point of a service, which only has changes to send.
-const MAX_START_TIME: Duration = Duration::from_secs(120);
+const MAX_START_TIME: Duration = Duration::from_mins(2);
+
+/// Runs its arguments every `$INTERVAL` seconds. Like the service of a policy, it starts a process and a connection for each round. It goes on
+/// after a failure, unless a retry cannot cure that. On SIGTERM, it exits after the current round.
+const LOOP: &str = r#"
+trap 'kill $! 2>/dev/null; exit' TERM
+while :; do
+    sleep "$INTERVAL" >/dev/null &
+    "$@" || [ $? = 1 ] || exit
+    wait
+done"#;
 
 /// A line of `luna send --json`.
 #[derive(Deserialize)]
@@ -31,7 +41,7 @@ pub(super) struct Round {
     error: Option<String>,
 }
 
-/// The output of `luna restore --list --json`.
+/// The output of `luna replica list --json`.
 #[derive(Deserialize)]
 struct Listing {
     recovery_points: Vec<ListedPoint>,
@@ -56,8 +66,8 @@ impl Set {
         Self { images, source_dir: source.join(name), target_dir: target.join(name) }
     }
 
-    fn command(&self, via: &str) -> anyhow::Result<Command> {
-        let mut command = Command::new(luna_bin());
+    /// Appends the arguments of `luna send` to a command that runs `luna`.
+    fn command(&self, mut command: Command, via: &str) -> anyhow::Result<Command> {
         command.arg("send").args(&self.images).arg("--dir").arg(&self.source_dir).arg("--to").arg(&self.target_dir);
         command.args(["--via", via, "--json"]).env("LUNA", luna_bin()).env("LUNA_BENCH", std::env::current_exe()?).process_group(0);
         Ok(command)
@@ -65,7 +75,7 @@ impl Set {
 
     /// Sends one new recovery point.
     pub(super) fn send(&self, via: &str) -> anyhow::Result<Round> {
-        let output = world::run(&mut self.command(via)?)?;
+        let output = world::run(&mut self.command(Command::new(luna_bin()), via)?)?;
         serde_json::from_str(output.lines().last().unwrap_or_default()).with_context(|| format!("luna send printed '{output}'"))
     }
 
@@ -76,7 +86,7 @@ impl Set {
 
     /// The names of the recovery points on the target, oldest first.
     pub(super) fn recovery_points(&self) -> anyhow::Result<Vec<String>> {
-        let output = world::run(Command::new(luna_bin()).args(["restore", "--list", "--json"]).arg(&self.target_dir).process_group(0))?;
+        let output = world::run(Command::new(luna_bin()).args(["replica", "list", "--json"]).arg(&self.target_dir).process_group(0))?;
         Ok(serde_json::from_str::<Listing>(&output)?.recovery_points.into_iter().map(|point| point.name).collect())
     }
 
@@ -107,7 +117,7 @@ pub(super) struct Log {
     pub(super) arrivals: Vec<Arrival>,
 }
 
-/// A running `luna send --every`. Dropping it stops the process.
+/// A running [`LOOP`] of `luna send`. Dropping it stops the process.
 pub(super) struct Service {
     child: Child,
     log: Arc<Mutex<Log>>,
@@ -116,8 +126,10 @@ pub(super) struct Service {
 impl Service {
     /// Starts the service. `clock` is the image of the set into which a clock writes, if there is one.
     pub(super) fn start(plan: &Plan, set: &Set, clock: Option<PathBuf>) -> anyhow::Result<Self> {
-        let mut command = set.command(PIPE)?;
-        command.args(["--every", &format!("{}s", plan.interval)]).stdin(Stdio::null()).stdout(Stdio::piped());
+        let mut shell = Command::new("sh");
+        shell.args(["-c", LOOP, "sh"]).arg(luna_bin()).env("INTERVAL", plan.interval.to_string());
+        let mut command = set.command(shell, PIPE)?;
+        command.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = command.spawn().context("cannot start luna send")?;
         let output = child.stdout.take().context("luna send has no standard output")?;
         let log = Arc::new(Mutex::new(Log::default()));

@@ -1,6 +1,6 @@
 //! Targets for the replication stream and the files of a replica directory.
 //!
-//! Beyond the absence of panics, each target asserts what `luna receive` and `luna restore` rely on in a result.
+//! Beyond the absence of panics, each target asserts what `luna receive` and `luna replica` rely on in a result.
 
 use luna_replication::rules::frame::{FrameReader, FrameWriter, MAX_PAYLOAD_BYTES};
 use luna_replication::rules::manifest::Manifest;
@@ -21,10 +21,11 @@ fn manifest_text() -> String {
 /// The frames of one round in both directions, as kinds and payloads.
 fn round() -> Vec<(u8, Vec<u8>)> {
     let numbers = |values: &[u64]| values.iter().flat_map(|value| value.to_le_bytes()).collect::<Vec<u8>>();
-    let options = r#""sequence":2,"host":"kvm1","keep_days":7,"interval_seconds":5,"timeout_ms":30000"#;
+    let options = r#""sequence":2,"host":"kvm1","keep_days":7,"interval_seconds":5,"timeout_ms":30000,"time_ms":5"#;
+    let site = format!(r#"{{"volume":"{SET}","time_ms":5,"free_percent":50,"has_writer":false}}"#);
     vec![
         (1, format!(r#"{{"directory":"/srv/replica","set":"{SET}","primary":{PRIMARY},{options}}}"#).into()),
-        (2, format!(r#"{{"points":[{{"name":"{POINT}","checksum":"00"}}],"partial":null,"images":["a"]}}"#).into()),
+        (2, format!(r#"{{"points":[{{"name":"{POINT}","checksum":"00"}}],"partial":null,"images":["a"],"site":{site}}}"#).into()),
         (3, format!(r#"{{"manifest":{:?},"bases":["{POINT}",null]}}"#, manifest_text()).into()),
         (4, r#"{"methods":["changes","compare"],"start":{"image":0,"offset":0}}"#.into()),
         (6, numbers(&[0, 0, 4096])),
@@ -32,7 +33,7 @@ fn round() -> Vec<(u8, Vec<u8>)> {
         (7, numbers(&[1, 0, 1, 2, 3, 4])),
         (9, numbers(&[1, 4096])),
         (6, numbers(&[1, 8192, 4096])),
-        (14, numbers(&[1, 16384, 2, 0, 0, 0, 0])),
+        (6, numbers(&[1, 16384, 8192])),
         (10, numbers(&[4])),
         (8, numbers(&[1, 0, 1, 0, 0, 0])),
         (13, format!(r#"{{"code":"stale","text":"no","primary":{PRIMARY}}}"#).into()),
@@ -96,7 +97,6 @@ fn follow(stream: &[u8]) -> usize {
             }
             Message::Data { at, bytes } => (*at, bytes.len() as u64),
             Message::Zero { at, length } => (*at, *length),
-            Message::Patch { at, block_count, .. } => (*at, block_count.saturating_mul(4096)),
             _ => (written, 0),
         };
         let (Some(manifest), Some(current)) = (&manifest, &mut transfer) else { continue };

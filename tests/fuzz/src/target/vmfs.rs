@@ -103,7 +103,7 @@ fn visit(store: &Datastore<'_, Counted>, luns: &[Counted], file: &File, seen: &m
         let mut taken: Vec<_> = extents.iter().filter_map(|extent| Some((extent.location?, extent.bytes))).collect();
         taken.sort();
         assert!(taken.iter().all(|(location, bytes)| *bytes > 0 && location.at + bytes <= luns[location.lun].bytes()), "{taken:?}");
-        assert!(taken.windows(2).all(|two| two[0].0.lun != two[1].0.lun || two[0].0.at + two[0].1 <= two[1].0.at), "{taken:?}");
+        assert!(taken.array_windows().all(|[left, right]| left.0.lun != right.0.lun || left.0.at + left.1 <= right.0.at), "{taken:?}");
         found += usize::from(file.kind == Kind::Regular);
     }
     for entry in store.entries(file).unwrap_or_default() {

@@ -122,7 +122,7 @@ impl World {
             let Some(limit_ms) = self.now.checked_sub(MAX_EXTRA_PAUSE_MS).filter(|limit_ms| *limit_ms >= unblocked_ms) else { continue };
             for (number, host) in self.hosts.iter().enumerate() {
                 let locks = host.process.as_ref().filter(|process| !process.leaving).and_then(|process| process.router.dlm());
-                let mut overdue = locks.map(|locks| locks.requested_by(limit_ms)).unwrap_or_default();
+                let mut overdue = locks.map_or_default(|locks| locks.requested_by(limit_ms));
                 // The movers of the other hosts wait for a whole LUN move, even without a fault.
                 overdue.retain(|name| *name != luna_fs::metadata::lock_names::shape());
                 if !overdue.is_empty() || host.is_restarting_since(limit_ms) {

@@ -29,7 +29,7 @@ impl VolumeContent {
     pub(super) fn summary(&self) -> String {
         let one = |(name, ino): (&String, &Ino)| {
             let f = self.files.get(ino);
-            let what = f.map_or(String::new(), |f| match &f.bytes {
+            let what = f.map_or_default(|f| match &f.bytes {
                 Some(b) => format!("{} bytes, {} links{}", b.len(), f.links, if f.xattr.is_some() { ", attribute" } else { "" }),
                 None => format!("directory or link{}", if f.xattr.is_some() { ", attribute" } else { "" }),
             });

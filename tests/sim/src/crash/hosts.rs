@@ -200,7 +200,7 @@ impl Hosts {
             queue,
             journal,
             locks: Arc::clone(&locks),
-            cluster: Arc::new(NoCluster::ALL_FEATURES),
+            cluster: Arc::new(NoCluster),
             discard: true,
         };
         let volume = Volume::with_runtime(parts, runtime);

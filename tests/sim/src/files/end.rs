@@ -5,34 +5,13 @@
 //!    and byte. The oracle compares. The host unmounts.
 //! 3. The production fsck finds nothing on the volume.
 
-use super::direct_disk::DirectDisk;
-use super::medium::Medium;
 use super::oracle::names::Op;
 use super::report::JobReport;
-use super::state::Files;
 use super::work::{Call, Work};
 use crate::world::World;
 use crate::world::event::{Fallible, HostEvent};
-use luna_format::{Block, BlockNo};
 use luna_fsck::check::{self, CheckOptions, Code};
 use luna_lun::Disk;
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
-impl Files {
-    /// Checks metadata that was frozen since `before` was read from the LUN. The check must find nothing, at whatever time it reads
-    /// each block; it reads the journals first.
-    pub(crate) fn check_frozen(&self, before: BTreeMap<BlockNo, Arc<Block>>) -> Fallible {
-        let mut seen = self.medium.lock().content();
-        let is_old = |block: &BlockNo| *block < self.sb.ag_start || block.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 63 == 0;
-        seen.retain(|block, _| !is_old(block));
-        seen.extend(before.into_iter().filter(|(block, _)| is_old(block)));
-        let medium = Medium::of(seen, (self.sb.ag_start, super::VOLUME), 0..0);
-        let harmless = |code: Code| code.severity() == check::Severity::Note;
-        fsck(&DirectDisk(Mutex::new(medium), super::SIZE), &harmless).map_err(|what| format!("frozen: {what}"))
-    }
-}
 
 /// Findings that are allowed on an unmounted volume: a torn mailbox message, a fenced host.
 pub(crate) fn is_harmless_at_rest(code: Code) -> bool {

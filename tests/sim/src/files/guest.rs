@@ -26,9 +26,6 @@ use std::time::Duration;
 /// A host with this number of running guests starts no new one.
 const AT_ONCE: usize = 4;
 
-/// One of this many chunks of work is a freeze, if freezes are enabled.
-const FREEZE_EACH: u64 = 40;
-
 /// What a guest program needs from its host.
 #[derive(Clone)]
 pub(crate) struct GuestContext {
@@ -76,7 +73,6 @@ impl GuestContext {
             Work::Session(ino, flags, calls) => self.session(ino, flags, &calls),
             Work::Defrag(ino) => self.defragment(ino),
             Work::Maintenance(task) => self.maintain(&task),
-            Work::Freeze(ms) => self.freeze(ms),
             Work::Version(what, source, to, name) => self.make_version(what, source, to, name),
             Work::Disk(root, name, seed) => self.use_disk(root, name, seed),
             Work::Sync => {
@@ -97,24 +93,6 @@ impl GuestContext {
                 }
             }
         }
-    }
-
-    fn freeze(&self, ms: u64) {
-        let really = self.broken != Some(Broken::FreezesInWordsOnly);
-        let frozen = match really.then(|| self.fs.pause_metadata()).transpose() {
-            Ok(frozen) => frozen,
-            // Another guest of this host has already frozen the metadata.
-            Err(FsError::Invalid(_)) => return,
-            Err(e) => {
-                self.errno(&"freeze", &e);
-                return;
-            }
-        };
-        for (told, pause) in [(JobReport::FreezeBegins, ms), (JobReport::FreezeEnds, 1)] {
-            self.report(told);
-            self.runtime.sleep(Duration::from_millis(pause));
-        }
-        drop(frozen);
     }
 
     fn sync(&self, really: impl FnOnce() -> Result<(), FsError>) -> Result<(), FsError> {
@@ -337,9 +315,6 @@ impl World {
         }
         if self.setup.attach && self.setup.at_once > 1 && self.rng.bool() {
             work = self.choose_disk(i, root);
-        }
-        if self.setup.freezes && self.fs.as_ref().is_some_and(|f| f.stats.operations.is_multiple_of(FREEZE_EACH)) {
-            work = Work::Freeze(self.rng.u64(0..400));
         }
         let mut all = vec![work];
         // Two to four programs of one host use a file at the same time.

@@ -229,10 +229,6 @@ impl Cluster for SimRuntime {
         None
     }
 
-    fn feature_level(&self) -> u32 {
-        luna_format::cluster::FEATURE_LEVEL
-    }
-
     fn is_degraded(&self) -> bool {
         false
     }

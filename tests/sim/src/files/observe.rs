@@ -7,6 +7,7 @@ use super::state::Files;
 use crate::check::HostId;
 use crate::world::World;
 use crate::world::event::Fallible;
+use std::sync::atomic::Ordering;
 
 impl Files {
     /// An fsync or a flush of `file` completed. Checks that a power failure cannot remove what it covered.
@@ -25,11 +26,14 @@ impl World {
             eprintln!("{:>7} host {i} {who:?}: {h:?}", self.now);
         }
         let (fenced, member) = (self.check.members.is_fenced(who), self.check.members.is_member(who));
+        let cannot_flush = self.host_fs(i).is_some_and(|host| host.disk.has_lost_writes.load(Ordering::Relaxed));
         let Some(f) = &mut self.fs else { return Ok(()) };
         match h {
             JobReport::Input(input) => return self.input(i, *input),
             JobReport::Withdrawn(why) => return self.fs_withdrawn(i, who, why),
             JobReport::Mounted(fs) => return self.fs_mounted(i, fs),
+            // This replay ends at its flush of the log, so it applies nothing, and the newest record may still vanish with the target's cache.
+            JobReport::Found(..) if cannot_flush => {}
             JobReport::Found(whose, last) => {
                 f.stats.replays += 1;
                 return f.oracle.found(whose, last);
@@ -48,15 +52,6 @@ impl World {
             JobReport::Size(ino, size) => {
                 if let Some(generation) = f.oracle.names.generation(ino).filter(|_| member) {
                     return f.oracle.data.may_have_size((ino, generation), size);
-                }
-            }
-            JobReport::FreezeBegins => drop(f.frozen.insert(who, f.medium.lock().content())),
-            JobReport::FreezeEnds => {
-                let before = f.frozen.remove(&who).unwrap_or_default();
-                // A freeze ends when its host is no member any more, because its lock is then released.
-                if member {
-                    f.stats.looks += 1;
-                    return f.check_frozen(before);
                 }
             }
             JobReport::Used(Feature::Undelete) => f.stats.undeletes += 1,

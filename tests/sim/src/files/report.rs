@@ -47,10 +47,6 @@ pub(crate) enum JobReport {
     Used(Feature),
     /// Something has happened to an attached disk.
     Device(DeviceReport),
-    /// The metadata is frozen from now on.
-    FreezeBegins,
-    /// The metadata was frozen until now.
-    FreezeEnds,
     /// An input for the router.
     Input(Box<RouterInput>),
     /// Chunks were copied to the other LUN.
@@ -81,8 +77,6 @@ impl std::fmt::Debug for JobReport {
             Self::Version(r) => write!(f, "versions: {r:?}"),
             Self::Used(feature) => write!(f, "used: {feature:?}"),
             Self::Device(r) => write!(f, "device: {r:?}"),
-            Self::FreezeBegins => write!(f, "the metadata is frozen"),
-            Self::FreezeEnds => write!(f, "the metadata was frozen until now"),
             Self::Input(_) => write!(f, "an input for the router"),
             Self::Copied(n) => write!(f, "{n} pieces are copied"),
             Self::Walked => write!(f, "the last host has read everything"),

@@ -57,8 +57,8 @@ pub(crate) struct SimDisk {
     in_flight: AtomicU64,
     /// The LUN has sectors of 512 bytes. This needs overlapping requests.
     pub(crate) has_small_sectors: AtomicBool,
-    /// The LUN answers the next write with a medium error.
-    pub(crate) fails_next_write: AtomicBool,
+    /// The LUN answers this many further writes with a medium error.
+    pub(crate) writes_to_fail: AtomicU64,
     /// A rule to disable.
     pub(crate) broken: Option<crate::Broken>,
     rng: Mutex<Rng>,
@@ -89,7 +89,7 @@ impl SimDisk {
             at_once: 1,
             in_flight: AtomicU64::new(0),
             has_small_sectors: AtomicBool::new(false),
-            fails_next_write: AtomicBool::new(false),
+            writes_to_fail: AtomicU64::new(0),
             broken: None,
             rng: Mutex::new(Rng::with_seed(seed)),
             count: AtomicU64::new(0),
@@ -186,7 +186,7 @@ impl SimDisk {
     }
 
     fn write(&self, bytes: &[u8], offset: u64, durability: Durability) -> Result<()> {
-        if self.fails_next_write.swap(false, Ordering::Relaxed) {
+        if self.writes_to_fail.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
             return Err(LunError::io("write", offset, std::io::ErrorKind::Other));
         }
         let forced = durability == Durability::Fua && self.broken != Some(crate::Broken::AnswersBeforeDurable);

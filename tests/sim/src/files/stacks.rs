@@ -316,7 +316,7 @@ impl World {
         let locks: Vec<String> = s.locks.iter().flat_map(|l| l.dump()).filter_map(|d| stuck(&d)).collect();
         format!(
             "host {i}: {} stacks {:?} waiting {:?} ready {:?} at the LUN {:?} gate {} guests {:?}; {}",
-            s.luns.as_ref().map_or_else(String::new, HostLuns::describe),
+            s.luns.as_ref().map_or_default(HostLuns::describe),
             s.tasks.keys(),
             s.waiting,
             s.ready,

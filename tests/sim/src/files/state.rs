@@ -45,8 +45,6 @@ pub(crate) struct Files {
     pub(crate) walked: bool,
     /// Set if the volume is on two LUNs.
     pub(crate) luns: Option<Luns>,
-    /// The metadata at the start of a freeze, by host.
-    pub(crate) frozen: BTreeMap<HostId, BTreeMap<BlockNo, Arc<Block>>>,
     pub(crate) stats: Stats,
 }
 
@@ -69,8 +67,6 @@ pub struct Stats {
     pub refused_fences: u64,
     /// Journals replayed.
     pub replays: u64,
-    /// Checks of frozen metadata.
-    pub looks: u64,
     /// Requests to the LUN.
     pub requests: u64,
     /// Requests that were sent while others of their host were in flight.
@@ -198,7 +194,6 @@ impl Files {
             marks: BTreeMap::new(),
             walked: false,
             luns: None,
-            frozen: BTreeMap::new(),
             stats: Stats::default(),
         };
         (files, ClusterLayout::of(VOLUME, &sb))

@@ -32,8 +32,6 @@ pub(crate) enum Work {
     Version(Make, Ino, Ino, String),
     /// Overwrites some blocks of a file, so that it is fragmented if they were shared, and defragments it.
     Defrag(Ino),
-    /// Freezes the metadata for this many ms.
-    Freeze(u64),
     /// Attaches the file with this name in a directory. The number is the seed of all that happens to its device.
     Disk(Ino, String, u64),
     Maintenance(Maintenance),

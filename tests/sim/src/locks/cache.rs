@@ -125,9 +125,7 @@ impl Entry {
             return;
         }
         self.fresh = false;
-        while self.waiters.front().is_some_and(|w| self.granted.covers(w.mode))
-            && let Some(w) = self.waiters.pop_front()
-        {
+        while let Some(w) = self.waiters.pop_front_if(|w| self.granted.covers(w.mode)) {
             self.live.insert(w.id, w.mode);
             begun.push((w.id, w.mode));
         }

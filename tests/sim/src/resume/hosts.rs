@@ -181,9 +181,9 @@ impl<'a> Hosts<'a> {
         host_fs(self.world, host).expect("a running daemon").disk.die_in.store(lun_requests, Relaxed);
     }
 
-    /// The LUN answers the next write of this host with a medium error.
-    pub fn fail_next_write(&self, host: usize) {
-        host_fs(self.world, host).expect("a running daemon").disk.fails_next_write.store(true, Relaxed);
+    /// The LUN answers the next `count` writes of this host with a medium error.
+    pub fn fail_next_writes(&self, host: usize, count: u64) {
+        host_fs(self.world, host).expect("a running daemon").disk.writes_to_fail.store(count, Relaxed);
     }
 
     /// Kills the daemon of a host.

@@ -108,7 +108,7 @@ impl World {
         } else {
             (None, plain)
         };
-        let medium = fs.as_ref().map(|f| Arc::clone(&f.medium)).unwrap_or_default();
+        let medium = fs.as_ref().map_or_default(|f| Arc::clone(&f.medium));
         // In a short ring, the writer overtakes its readers more often. It must still hold what one round writes.
         let blocks_per_slot = if setup.availability { 64 } else { 32 };
         let disk = Arc::new(MemoryDisk::new(s * blocks_per_slot * luna_format::BLOCK_U64));
@@ -327,7 +327,7 @@ impl World {
             writes: self.check.data.writes,
             stale_reads: self.check.data.stale_reads,
             longest_wait_ms: self.check.progress.longest_ms,
-            files: self.fs.as_ref().map(|f| f.stats).unwrap_or_default(),
+            files: self.fs.as_ref().map_or_default(|f| f.stats),
             ..self.report
         }
     }

@@ -19,7 +19,7 @@ const NO_SLOT: u16 = u16::MAX;
 
 fn upsert(p: &mut Process, slot: u16, incarnation: u64, now: u64) -> Vec<u64> {
     let older = p.peers.get(&slot).is_some_and(|old| old.incarnation < incarnation);
-    let closed = older.then(|| p.peers.remove(&slot)).flatten().map_or(Vec::new(), |old| old.link.connections().to_vec());
+    let closed = older.then(|| p.peers.remove(&slot)).flatten().map_or_default(|old| old.link.connections().to_vec());
     p.peers.entry(slot).or_insert_with(|| Peer { incarnation, target: None, link: Link::new(now) });
     closed
 }

@@ -353,6 +353,6 @@ impl World {
             let c = p.router.cluster();
             c.epoch() != epoch || !p.serving || p.leaving || !matches!(c.lease_state(), LeaseState::Active { .. })
         });
-        sick.map_or(String::new(), |i| format!("host {i} is not healthy"))
+        sick.map_or_default(|i| format!("host {i} is not healthy"))
     }
 }

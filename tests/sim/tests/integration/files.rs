@@ -52,6 +52,12 @@ fn versions_keep_their_content() {
     runs.expect_average("defragmentations", 1.0, |stats| stats.defrags);
 }
 
+/// Several hosts write to one image at a full quota. Each of them has a sweep of that image in its queue, which needs the writer's lock.
+#[test]
+fn a_write_does_not_wait_for_a_sweep_that_it_blocks() {
+    expect_no_violation(with_versions(48_752_906));
+}
+
 fn with_streams(seed: u64) -> Setup {
     Setup { streams: true, ..with_versions(seed) }
 }
@@ -107,25 +113,6 @@ fn no_synced_data_is_lost_with_a_failing_target() {
     let noticed = |seed| run(&Setup { broken: Some(Broken::TakesARefusalForInability), ..failing(seed) }).is_err();
     assert!((1..100).any(noticed), "a fence by lease is not noticed while the target holds a write");
     // about one seed in a hundred notices `TellsOneHostOfLostWrites`
-}
-
-/// The check of a mounted volume relies on frozen metadata. All faults are enabled.
-#[test]
-fn frozen_metadata_does_not_change_and_is_consistent() {
-    let mut runs = explore(10, |seed| expect_no_violation(Setup { freezes: true, ..Setup::files(seed) }).files);
-    runs.expect_average("checks", 2.0, |stats| stats.looks);
-    let in_words = |seed| run(&Setup { freezes: true, broken: Some(Broken::FreezesInWordsOnly), ..Setup::files(seed) }).err();
-    assert!(
-        (1..50).any(|seed| in_words(seed).is_some_and(|what| what.to_string().contains("frozen"))),
-        "a freeze of nothing is not noticed"
-    );
-}
-
-/// A host failed with a journal record in flight, and a freeze was granted before its recovery: the lock for changes was held in a mode
-/// that is dropped when its holder fails.
-#[test]
-fn seed_5138_with_freezes_holds() {
-    expect_no_violation(Setup { freezes: true, ..one_at_a_time(5138) });
 }
 
 #[test]

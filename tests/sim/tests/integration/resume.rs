@@ -293,7 +293,7 @@ fn a_running_vm_needs_no_mark_until_the_other_host_is_recovered() {
     });
 }
 
-/// A new daemon reads the journal itself if an earlier release has recovered it.
+/// A new daemon reads the journal itself if the record of its recovery lacks the end of the journal.
 #[test]
 fn a_replayed_journal_ends_where_the_record_of_its_recovery_says() {
     expect_success((0..20).map(Options::of), |scene| {
@@ -343,7 +343,8 @@ fn the_heartbeat_and_the_log_each_reveal_a_revert_that_loses_only_an_overwrite()
 fn a_handle_whose_appends_the_lun_has_rejected_is_not_resumed() {
     expect_need_in(Rule::NoteLostAppends, Kind::WrongData, |scene| {
         scene.requests(0, [Open(0), Lock, write_blocks(0..2, 1), Sync, write_blocks(2..3, 2)])?;
-        scene.hosts.fail_next_write(0);
+        // The data is given up after it has been rejected at two other locations too.
+        scene.hosts.fail_next_writes(0, 3);
         // A stat(2) on another host has the buffer written, and tells no application of the error.
         let image = scene.image;
         scene.hosts.run(1, move |fs| fs.run(|tx| luna_fs::op::getattr(tx, image)))?;

@@ -51,7 +51,7 @@ const MAX_OVERHEAD_BYTES: u64 = 2 * MIB;
 /// Runs for `time`, and until every feature has had an effect. Returns how often each one had.
 pub fn soak_features(seed: u64, time: Duration) -> Result<BTreeMap<&'static str, u64>> {
     let begun = Instant::now();
-    let mut site = Site::new(seed, time + Duration::from_secs(600))?;
+    let mut site = Site::new(seed, time + Duration::from_mins(10))?;
     let initially_free = site.free_bytes()?;
     let mut vms = [site.create_vm("thick", site::IMAGE_SECTORS)?, site.create_vm("thin", guest::ACTIVE_SECTORS / 2)?];
     let mut effects: BTreeMap<&str, u64> = FEATURES.iter().map(|(name, _)| (*name, 0)).collect();

@@ -116,7 +116,7 @@ pub(super) fn resize(site: &mut Site, vm: &mut Vm) -> Result<bool> {
 
 pub(super) fn roll_back(site: &mut Site, vm: &mut Vm) -> Result<bool> {
     let Some(snapshot) = site.rng.choice(&vm.snapshots) else { return Ok(false) };
-    luna(&["rollback", &site.path(vm.host, &vm.image.name), &site.path(vm.host, &snapshot.name)])?;
+    luna(&["rollback", "--discard", &site.path(vm.host, &vm.image.name), &site.path(vm.host, &snapshot.name)])?;
     vm.image.content.clone_from(&snapshot.content);
     site.verify(&vm.image)?;
     Ok(true)

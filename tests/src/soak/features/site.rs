@@ -17,7 +17,7 @@ pub(super) const HOSTS: usize = 3;
 pub(super) const MIB: u64 = 1 << 20;
 /// Smaller files are neither retained for undelete nor cloned by `cp`.
 pub(super) const IMAGE_SECTORS: usize = 16 * MIB_SECTORS;
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const PATIENCE: Duration = Duration::from_mins(2);
 const FREE_PERCENT: u64 = 15;
 /// The images are below this directory, which has a quota. fsck checks what the quota has counted.
 pub(super) const TENANT: &str = "tenant";
@@ -67,7 +67,7 @@ pub(super) fn luna_json(arguments: &[&str]) -> Result<Value> {
 
 impl Site {
     pub(super) fn new(seed: u64, time_limit: Duration) -> Result<Self> {
-        let setup = Setup { bytes: 512 * MIB, slots: 4, options: "discard", time_limit, ..Setup::default() };
+        let setup = Setup { bytes: 512 * MIB, slots: 4, options: "discard", has_undelete: true, time_limit, ..Setup::default() };
         let site = Self {
             cluster: Cluster::with("features", Setup { hosts: HOSTS, has_tiny_cache: true, kind: Kind::LunaVolatile, ..setup.clone() })?,
             remote: Cluster::with("remote", Setup { hosts: 1, bytes: 4096 * MIB, ..setup })?,

@@ -16,7 +16,7 @@ use std::{
 };
 
 /// How long a server may take to start or to answer.
-const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
+const SERVER_TIMEOUT: Duration = Duration::from_mins(1);
 /// All files of these tests are shorter.
 const MAX_READ_BYTES: u32 = 16384;
 

@@ -179,7 +179,7 @@ fn a_clean_reboot_under_systemd_hands_the_vm_over() -> Result {
         ensure!(last.boot_id == first.boot_id);
         site.host(0).sh("systemctl reboot")?;
         comes_back(site, 1, &last)?;
-        wait_until("the end of the shutdown", Duration::from_secs(240), || !site.host(0).is_running())?;
+        wait_until("the end of the shutdown", Duration::from_mins(4), || !site.host(0).is_running())?;
         site.power_on(0)?;
         site.until(0, IS_RETIRED)?;
         site.sh(0, "grep 'reason=shutdown' /var/log/libvirt/qemu/web.log")?;

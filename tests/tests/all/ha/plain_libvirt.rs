@@ -12,7 +12,7 @@ use std::time::Duration;
 const STEPS: usize = 40;
 /// One command in this many is given in a state that it is not meant for.
 const MISTAKE_INTERVAL: usize = 12;
-const MAX_REPORT_DELAY: Duration = Duration::from_secs(60);
+const MAX_REPORT_DELAY: Duration = Duration::from_mins(1);
 const LOCAL_ROOT: &str = "/var/lib/libvirt/images";
 const LUNA_ROOT: &str = "/srv/vms";
 

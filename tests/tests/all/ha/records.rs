@@ -1,7 +1,7 @@
 //! Only a command or an observed undefine ends a record, and what a host cannot see decides nothing.
 
 use super::KILL_WEB;
-use crate::upgrade::{previous_release, release_0_5};
+use crate::upgrade::previous_release;
 use anyhow::ensure;
 use luna_tests::Result;
 use luna_tests::ha::{Layout, Site};
@@ -73,26 +73,14 @@ fn a_vm_that_is_stopped_after_a_lazy_unmount_stays_off() -> Result {
 
 #[test]
 fn a_host_of_the_previous_release_works_beside_a_new_one() -> Result {
-    previous_release().map_or(Ok(()), |previous| work_beside(&previous, "luna ha /srv/vms --json | grep '\"quick_restart_ms\": *[1-9]'"))
-}
-
-/// A policy of that release has no quick restart.
-#[test]
-#[ignore = "needs a build of release 0.5.0: make test-release"]
-fn a_host_of_0_5_works_beside_a_new_one() -> Result {
-    let advice = "luna ha /srv/vms --enable | grep \"after 75 s; to give a dead one only 20 s, run 'luna ha /srv/vms --quick-restart on'\"";
-    release_0_5().map_or(Ok(()), |earlier| work_beside(&earlier, advice))
-}
-
-/// `policy_check` succeeds on the new host once it has read the policy that the earlier release has written.
-fn work_beside(previous: &std::path::Path, policy_check: &str) -> Result {
+    let Some(previous) = previous_release() else { return Ok(()) };
     Site::run(Layout { failover: "default", ..Layout::default() }, |site| {
-        std::fs::copy(previous, site.host(0).path("/tmp/previous"))?;
+        std::fs::copy(&previous, site.host(0).path("/tmp/previous"))?;
         site.kill_service(0)?;
         site.sh(0, "luna ha /srv/vms --disable; luna umount /srv/vms; mount --bind /tmp/previous /usr/local/sbin/luna; mount /srv/vms")?;
         site.start_service(0)?;
         site.sh(0, "luna ha /srv/vms --enable")?;
-        site.until(1, policy_check)?;
+        site.until(1, "luna ha /srv/vms --json | grep '\"quick_restart_ms\": *[1-9]'")?;
         site.sh(1, "luna ha /srv/vms --quick-restart on --overcommit 1.5")?;
 
         // Each release restarts the VM from a record that the other one has written.

@@ -4,7 +4,7 @@ use super::images::open_image;
 use super::list::Part;
 use super::observer::{Observer, generalize_keys, small_cluster};
 use anyhow::Context;
-use luna_tests::Result;
+use luna_tests::{Result, wreck};
 use serde_json::{Map, Value};
 
 /// Damage whose findings together name a group, an inode, a path, a block and a slot, and whose repair loses something.
@@ -58,7 +58,7 @@ fn fsck_and_dump_are_as_listed() -> Result {
     }
 
     for code in DAMAGE {
-        observer.output(&format!("luna wreck LUN {code} --yes"))?;
+        wreck(&cluster.lun(), code)?;
     }
     fsck(&mut observer, "-n", "errors are found")?;
     observer.record_exit("fsck", "fsck.luna -n LUN", "errors are found")?;
@@ -66,7 +66,7 @@ fn fsck_and_dump_are_as_listed() -> Result {
     fsck(&mut observer, "-y", "errors are repaired")?;
     // A lost superblock copy is a sign of an overwrite, which adds warnings and a preview of the losses.
     for code in ["C02", "S01"] {
-        observer.output(&format!("luna wreck LUN {code} --yes"))?;
+        wreck(&cluster.lun(), code)?;
     }
     fsck(&mut observer, "-n", "errors are found")?;
     fsck(&mut observer, "-y", "errors are repaired")?;

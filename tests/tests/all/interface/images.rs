@@ -94,7 +94,7 @@ fn commands_for_disk_images_are_as_listed() -> Result {
         ("disks --snapshots", "luna disks DIR --snapshots"),
         ("snapshot", "luna snapshot IMAGE --dry-run"),
         ("clone", "luna clone IMAGE PLANNED --dry-run"),
-        ("rollback", "luna rollback CLONE SNAPSHOT"),
+        ("rollback", "luna rollback CLONE SNAPSHOT --other-image"),
         ("attach", "luna attach IMAGE --show"),
         ("du", "luna du IMAGE SNAPSHOT"),
         ("du --total", "luna du IMAGE SNAPSHOT --total"),
@@ -111,9 +111,14 @@ fn commands_for_disk_images_are_as_listed() -> Result {
     drop(image);
     observer.record_exit("images", "luna defrag IMAGE", "")?;
     observer.record_exit("images", "luna defrag SNAPSHOT", "")?;
-    for line in
-        ["luna rollback CLONE SNAPSHOT", "luna split CLONE", "luna snapshot MISSING", "luna du MISSING", "luna limit IMAGE --iops many"]
-    {
+    for line in [
+        "luna rollback CLONE SNAPSHOT",
+        "luna rollback CLONE SNAPSHOT --other-image",
+        "luna split CLONE",
+        "luna snapshot MISSING",
+        "luna du MISSING",
+        "luna limit IMAGE --iops many",
+    ] {
         observer.record_exit("images", line, "")?;
     }
     let document = observer.json("luna snapshot IMAGE MISSING --keep daily=7")?;

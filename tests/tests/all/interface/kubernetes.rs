@@ -4,11 +4,10 @@ use super::images::open_image;
 use super::list::{self, Facts, Part};
 use super::observer::{Observer, small_cluster};
 use crate::web::dashboard::Dashboard;
-use luna_tests::{Result, luna_bin};
+use luna_tests::Result;
 use rustix::fs::{XattrFlags, fsetxattr};
 use serde_json::json;
 use std::fs;
-use std::process::Command;
 
 /// Their keys are the user's, or those of Kubernetes.
 const FREE_FORM_VALUES: [&str; 3] = ["nodeSelector", "resources", "tolerations"];
@@ -41,7 +40,7 @@ fn the_names_of_claims_are_as_listed() -> Result {
     let listing = observer.json("luna disks DIR")?;
     observer.record_keys("claim in disks", &[json!({ "disks": [{ "claim": listing["disks"][0]["claim"] }] })]);
 
-    let dashboard = Dashboard::run(Command::new(luna_bin()).arg("web").arg(&cluster.hosts[0].dir).args(["--listen", "127.0.0.1:0"]))?;
+    let dashboard = Dashboard::start(&cluster, &[])?;
     let images = dashboard.json_when("images", |json| json["images"]["items"][0].is_object())?;
     let claim = &images["images"]["items"][0]["claim"];
     observer.record_keys("claim in web images", &[json!({ "images": { "items": [{ "claim": claim }] } })]);

@@ -32,7 +32,6 @@ pub(crate) enum Part {
     Helpers,
     Images,
     Import,
-    Make,
     Metrics,
     MountOptions,
     Protection,
@@ -85,7 +84,6 @@ const PREFIXES: &[(Part, &[&str])] = &[
         ],
     ),
     (Part::Import, &["exit import:", "json import:"]),
-    (Part::Make, &["make "]),
     (Part::Web, &["json web "]),
     (Part::Metrics, &["metric "]),
     (Part::MountOptions, &["mount-option "]),
@@ -101,7 +99,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
         ],
     ),
     (Part::Protection, &["exit protection:", "json backup ", "json protect", "json vm ", "value protect "]),
-    (Part::Replication, &["exit replication:", "json replica", "json restore", "json send:", "value restore "]),
+    (Part::Replication, &["exit replication:", "json replica", "json send:", "value restore "]),
     (Part::Resignature, &["exit resignature:", "json resignature:"]),
     (Part::Status, &["exit general:", "json status DIR:", "json status LUN:", "json tune:", "tune "]),
     (
@@ -163,7 +161,8 @@ pub(crate) fn check(part: Part, observed: &Facts) -> Result<()> {
     let unlisted = lines(observed.difference(&listed));
     ensure!(
         broken.is_empty(),
-        "these lines of {PATH} are no longer true, which breaks scripts that rely on them:\n{}\nObserved, but not listed:\n{}",
+        "these lines of {PATH} are no longer true, which breaks scripts that rely on them. If that is intended, remove them, and name \
+         the change in docs/changes.md:\n{}\nObserved, but not listed:\n{}",
         lines(broken),
         if unlisted.is_empty() { "nothing" } else { &unlisted }
     );

@@ -18,7 +18,6 @@ mod images;
 mod import;
 mod kubernetes;
 mod list;
-mod make;
 mod metrics;
 mod observer;
 mod protection;

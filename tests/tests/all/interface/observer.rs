@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How long a test waits for a state. It is only reached if the test fails.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Detaches all Luna mounts that are not below the directory `$1`, then runs the other arguments as a command.
 const HIDE_OTHER_MOUNTS: &str = r#"

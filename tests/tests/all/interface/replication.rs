@@ -1,4 +1,4 @@
-//! `luna send` and `luna restore` through a failover.
+//! `luna send` and `luna replica` through a failover.
 
 use super::list::Part;
 use super::observer::{Observer, elements, small_cluster};
@@ -19,27 +19,27 @@ fn replication_is_as_listed() -> Result {
     let failing = "luna send IMAGE --dir OWN --to TARGET --via false";
     let rounds = [observer.json(send)?, observer.json(failing)?];
     observer.record_keys("send", &rounds);
-    for line in [send, failing, "luna send IMAGE --to TARGET", "luna restore MISSING"] {
+    for line in [send, failing, "luna send IMAGE --to TARGET", "luna replica failover MISSING"] {
         observer.record_exit("replication", line, "")?;
     }
 
-    let mut lists = vec![observer.json("luna restore TARGET --list")?, observer.json("luna restore OWN --list")?];
-    observer.record_keys("replica list", &[observer.json("luna replica list TARGET")?]);
-    let pruned = observer.json("luna restore TARGET --prune 2001-01-01")?;
-    observer.record_keys("restore --prune", &[pruned]);
+    let mut lists = vec![observer.json("luna replica list TARGET")?, observer.json("luna replica list OWN")?];
+    let pruned = observer.json("luna replica prune TARGET --before 2001-01-01")?;
+    observer.record_keys("replica prune", &[pruned]);
+    observer.define("PARENT", &target.hosts[0].dir);
     observer.define("COPIES", target.path(0, "copies"));
-    let all = [observer.json("luna restore TARGET --all --into COPIES")?, observer.json("luna restore TARGET --all --at 2000-01-01")?];
-    observer.record_keys("restore --all", &all);
-    let mut restores = vec![observer.json("luna restore TARGET")?, observer.json("luna restore TARGET")?];
+    let all = [observer.json("luna replica test PARENT --into COPIES")?, observer.json("luna replica failover PARENT --at 2000-01-01")?];
+    observer.record_keys("replica failover PARENT", &all);
+    let mut restores = vec![observer.json("luna replica failover TARGET")?, observer.json("luna replica failover TARGET")?];
     fs::write(target.path(0, "vm.raw"), "second")?;
-    observer.record_exit("replication", "luna restore TARGET", "the image has other content")?;
-    restores.push(observer.json("luna restore TARGET --replace")?);
-    for line in [send, "luna restore OWN --replace"] {
+    observer.record_exit("replication", "luna replica failover TARGET", "the image has other content")?;
+    restores.push(observer.json("luna replica failover TARGET --replace")?);
+    for line in [send, "luna replica failover OWN --replace"] {
         observer.record_exit("replication", line, "the other site has taken over")?;
     }
-    lists.push(observer.json("luna restore OWN --list")?);
-    observer.record_keys("restore", &restores);
-    observer.record_keys("restore --list", &lists);
+    lists.push(observer.json("luna replica list OWN")?);
+    observer.record_keys("replica failover", &restores);
+    observer.record_keys("replica list", &lists);
     observer.record_values("restore", &restores.iter().flat_map(|restore| elements(&restore["images"])).cloned().collect(), "action");
     observer.record_values("restore", &lists.into(), "role");
     target.finish()?;

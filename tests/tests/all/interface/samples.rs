@@ -75,7 +75,7 @@ pub(super) fn status() -> Value {
             bypass_percent: Some(0),
             ..AttachedDisk::default()
         }],
-        conflicts: vec![Conflict { slots: vec![0], ..Conflict::default() }],
+        conflicts: vec![Conflict { slots: vec![0], last_writer: Some(0), ..Conflict::default() }],
         lost: vec![LostHost { resumes_until_ms: Some(0), ..LostHost::default() }],
         silent_luns: vec![silent_lun()],
         full_luns: vec![String::new()],

@@ -9,8 +9,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-fn cluster(name: &str, is_compatible: bool) -> Result<Cluster> {
-    Cluster::with(name, Setup { hosts: 2, bytes: 1 << 30, slots: 4, is_compatible, ..Setup::default() })
+fn cluster(name: &str) -> Result<Cluster> {
+    Cluster::with(name, Setup { hosts: 2, bytes: 1 << 30, slots: 4, ..Setup::default() })
 }
 
 fn transcript(cluster: &Cluster, script: &str, first: &Path, second: &Path) -> Result<String> {
@@ -26,7 +26,7 @@ fn on_two_hosts(cluster: &Cluster, script: &str) -> Result<String> {
 
 /// `witness` is a line that shows that the local file system has the feature at all.
 fn compare(name: &str, script: &str, witness: &str) -> Result {
-    let cluster = cluster(name, false)?;
+    let cluster = cluster(name)?;
     let local = cluster.lun_file().with_file_name("local");
     fs::create_dir(&local)?;
     let expected = transcript(&cluster, script, &local, &local)?;
@@ -64,7 +64,7 @@ fn file_handles_stay_valid_until_their_file_is_deleted() -> Result {
 
 #[test]
 fn the_commands_of_luna_respect_acls_and_flags() -> Result {
-    let cluster = cluster("acl-snapshots", false)?;
+    let cluster = cluster("acl-snapshots")?;
     let found = on_two_hosts(&cluster, include_str!("commands.sh"))?;
     let expected = "\
         shared/vm.raw@1 user::rw- user:1001:rw- group::--- mask::rw- other::---\n\
@@ -87,28 +87,8 @@ fn the_commands_of_luna_respect_acls_and_flags() -> Result {
 }
 
 #[test]
-fn acls_and_flags_need_feature_level_6() -> Result {
-    let cluster = cluster("acl-level", true)?;
-    let script = r#"
-        touch "$A/file"
-        try "ACL" setfacl -m u:1001:r "$A/file"
-        try "flag" chattr +a "$A/file"
-        try "plain bits" setfacl --set u::rw,g::r,o::- "$A/file"
-    "#;
-    let at_level = |level: &str| {
-        cluster.luna(&["tune".as_ref(), cluster.hosts[0].dir.as_os_str(), level.as_ref()])?.ok("luna tune")?;
-        on_two_hosts(&cluster, script)
-    };
-    let before = at_level("level=5")?;
-    ensure!(before == "ACL: Operation not supported\nflag: Operation not supported\nplain bits: ok\n", "{before}");
-    let after = at_level("level=6")?;
-    ensure!(after == "ACL: ok\nflag: ok\nplain bits: Operation not permitted\n", "{after}");
-    cluster.finish()
-}
-
-#[test]
 fn times_are_exact_from_1678_to_2262_and_clamped_beyond() -> Result {
-    let cluster = cluster("time-range", false)?;
+    let cluster = cluster("time-range")?;
     let script = r#"
         for time in -9223372036854775808 -9223372036.854775807 -310392000.5 -0.000000001 0 4102444800.123456789 9223372036854775807; do
             touch -d "@$time" "$A/file"

@@ -196,9 +196,9 @@ fn the_base_counts_toward_the_quota_and_yields_to_the_guest() -> Result {
     scribble(&disk, 0, 20 << 20, 1)?;
     lab.ok(RUN)?;
     scribble(&disk, 0, 20 << 20, 2)?;
-    wait_until("the quota is full", Duration::from_secs(60), || free_mib().is_ok_and(|free| free <= 1))?;
+    wait_until("the quota is full", Duration::from_mins(1), || free_mib().is_ok_and(|free| free <= 1))?;
     lab.without_share(|| lab.fails(RUN, "not mounted"))?;
-    wait_until("the base is freed", Duration::from_secs(60), || free_mib().is_ok_and(|free| free >= 19))?;
+    wait_until("the base is freed", Duration::from_mins(1), || free_mib().is_ok_and(|free| free >= 19))?;
     ensure!(next_night(&lab, "")?["full"] == true);
     lab.finish()
 }

@@ -73,15 +73,18 @@ fn the_snapshots_of_the_platform_that_a_recovery_invalidates_are_named() -> Resu
 }
 
 #[test]
-fn the_copy_of_a_named_base_names_its_overlay() -> Result {
+fn the_copy_of_a_named_base_is_refused_and_names_its_overlay() -> Result {
     let lab = Lab::new("belongings-overlay", 1)?.with_second_site()?;
     let host = Platform::new(&lab, "host")?;
     lab.new_vm(100)?;
     lab.qemu_img("create -f qcow2 -F raw -b disk.raw VOLUME/images/100/top.qcow2")?;
     host.define("web", "", &[disk("vda", "qcow2", "VOLUME/images/100/top.qcow2")])?;
     for command in ["backup run IMAGE --to SHARE", "send IMAGE --dir VOLUME/replica --to REMOTE/replica --via RECEIVER"] {
-        let output = host.run(&command.replace("IMAGE", "VOLUME/images/100/disk.raw"))?.ok(command)?;
-        ensure!(output.err.contains("top.qcow2, an overlay of"), "{output:?}");
+        let output = host.run(&command.replace("IMAGE", "VOLUME/images/100/disk.raw"))?;
+        ensure!(
+            output.code == 1 && output.err.contains("guest web writes to") && output.err.contains("top.qcow2, an overlay of"),
+            "{output:?}"
+        );
     }
     ensure!(!host.run("backup run VOLUME/images/100/top.qcow2 --to SHARE")?.ok("the overlay")?.err.contains("an overlay of"));
     lab.finish()

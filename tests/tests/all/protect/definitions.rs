@@ -37,7 +37,7 @@ fn regrouping_a_directory_loses_no_history_and_raises_no_alarm() -> Result {
         let status = lab.json(&format!("status {site}"))?;
         ensure!(status["health"] == "OK", "{site}: {}", status["problems"]);
     }
-    lab.ok("restore REMOTE/replica/images --into REMOTE/earlier")?;
+    lab.ok("replica test REMOTE/replica/images --into REMOTE/earlier")?;
     lab.finish()
 }
 

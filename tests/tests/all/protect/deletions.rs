@@ -30,23 +30,23 @@ const CASES: &[(Effect, &str)] = &[
     (Deletes, "backup prune SHARE ledger --keep-weekly 1"),
     (Deletes, "backup prune SHARE ledger --keep-monthly 1"),
     (Deletes, "backup prune SHARE ledger --keep-yearly 1"),
-    (Keeps, "backup prune SHARE retired --removed-vms"),
+    (Deletes, "backup prune SHARE retired --removed-vms"),
     (Deletes, "backup prune SHARE images/100 --keep 3"),
     (Deletes, "backup prune SHARE --keep 2"),
     (Deletes, "backup run VOLUME/images/103 --to SHARE --full --keep 1"),
     (Deletes, "backup prune SHARE --keep 1 --removed-disks"),
     (Deletes, "backup release SHARE 101"),
     (Keeps, "replica prune REMOTE/replica --before DAY-0 --dry-run"),
-    (Deletes, "replica prune REMOTE/replica 104 --before 2999-01-01"),
-    (Deletes, "restore REMOTE/replica/103 --prune POINT"),
+    (Deletes, "replica prune REMOTE/replica 104 --before 2999-01-01 --yes"),
+    (Deletes, "replica prune REMOTE/replica/103 --before POINT"),
     (Keeps, "replica prune REMOTE/replica --before DAY-3"),
     (Deletes, "replica prune REMOTE/replica --before DAY-2"),
     (Deletes, "replica prune REMOTE/replica 101 --before DAY-2T12:30"),
-    (Keeps, "restore REMOTE/replica/100 --prune DAY-2"),
-    (Deletes, "restore REMOTE/replica/100 --prune DAY-1"),
+    (Keeps, "replica prune REMOTE/replica/100 --before DAY-2"),
+    (Deletes, "replica prune REMOTE/replica/100 --before DAY-1"),
     (Deletes, "send VOLUME/images/100 --dir VOLUME/replica/100 --to REMOTE/replica/100 --via RECEIVER_KEEPING_A_DAY --acknowledge"),
     (Deletes, "send VOLUME/images/103 --dir VOLUME/replica/103 --to REMOTE/replica/103 --via RECEIVER --keep 1"),
-    (Deletes, "restore REMOTE/replica --all --prune yesterday"),
+    (Deletes, "replica prune REMOTE/replica --before yesterday"),
     (Keeps, "snapshot VOLUME/images --keep daily=1"),
     (Keeps, "snapshot VOLUME/images --keep daily=1 --shorten --dry-run"),
     (Deletes, "snapshot VOLUME/images --keep daily=2 --shorten"),
@@ -63,8 +63,7 @@ const CASES: &[(Effect, &str)] = &[
 ];
 
 /// The cases in which this release deletes more than the previous one on purpose, each with the reason.
-const CORRECTIONS: &[(&str, &str)] =
-    &[("backup prune SHARE retired --removed-vms", "a single yearly backup has kept all the expired ones of a removed VM")];
+const CORRECTIONS: &[(&str, &str)] = &[];
 
 /// A command or a flag with one of these in its name is taken to delete something.
 const DELETING_WORDS: [&str; 12] =
@@ -76,7 +75,6 @@ const WITHOUT_CASE: &[(&str, &str)] = &[
     ("backup restore --keep-shared", "it leaves a disk as it is"),
     ("replica failover --keep-shared", "it leaves a disk as it is"),
     ("replica test --keep-shared", "it leaves a disk as it is"),
-    ("restore --keep-shared", "it leaves a disk as it is"),
     ("vm register --keep-shared", "it leaves a disk as it is"),
     ("vm restore --removed-vms", "it restores"),
     ("vm restore --keep-shared", "it leaves a disk as it is"),
@@ -277,16 +275,12 @@ fn a_deletion_by_date_keeps_that_day_and_questions_the_future() -> Result {
     let all = history.points("101")?;
     ensure!(all.len() == 5, "{all:?}");
     // The last recovery point before a day is the state at its start, so that one stays too.
-    for line in ["replica prune REMOTE/replica/101 --before", "restore REMOTE/replica/101 --prune"] {
-        for (limit, count) in [("DAY-4", 0), ("DAY-3", 0), ("DAY-2", 1), ("DAY-2T12:30", 2), ("yesterday", 3), ("today", 4)] {
-            let pruned: Value = serde_json::from_str(&history.run(&format!("{line} {limit} --dry-run --json"))?.ok(line)?.out)?;
-            let hour = |key: &str| pruned[key]["time"].as_str().map(|time| time[..13].to_owned());
-            ensure!(elements(&pruned["deleted"]).count() == count, "{line} {limit}: {pruned}");
-            ensure!(
-                hour("first_deleted").as_ref() == all[..count].first() && hour("last_deleted").as_ref() == all[..count].last(),
-                "{pruned}"
-            );
-        }
+    let line = "replica prune REMOTE/replica/101 --before";
+    for (limit, count) in [("DAY-4", 0), ("DAY-3", 0), ("DAY-2", 1), ("DAY-2T12:30", 2), ("yesterday", 3), ("today", 4)] {
+        let pruned: Value = serde_json::from_str(&history.run(&format!("{line} {limit} --dry-run --json"))?.ok(line)?.out)?;
+        let hour = |key: &str| pruned[key]["time"].as_str().map(|time| time[..13].to_owned());
+        ensure!(elements(&pruned["deleted"]).count() == count, "{line} {limit}: {pruned}");
+        ensure!(hour("first_deleted").as_ref() == all[..count].first() && hour("last_deleted").as_ref() == all[..count].last(), "{pruned}");
     }
     let output = history.run("replica prune REMOTE/replica 101 --before DAY-2T12:30")?.ok("the prune")?;
     let shows = |label: &str, time: &str| output.out.lines().any(|line| line.contains(label) && line.contains(&time.replace('T', " ")));
@@ -306,7 +300,9 @@ fn a_deletion_by_date_keeps_that_day_and_questions_the_future() -> Result {
     ensure!(on_terminal("n", "--yes")?.code == 0);
     let output = history.run("replica prune REMOTE/replica 103 --before 23:00")?.ok("a time of yesterday")?;
     ensure!(output.err.is_empty() && history.points("103")?.len() == 1, "{output:?}");
-    let output = history.run("replica prune REMOTE/replica 100 --before DAY-0T23:00")?.ok("a script with a future time")?;
+    let refused = history.run("replica prune REMOTE/replica 100 --before DAY-0T23:00")?;
+    ensure!(refused.code == 1 && refused.err.contains("--yes") && history.points("100")?.len() == 5, "{refused:?}");
+    let output = history.run("replica prune REMOTE/replica 100 --before DAY-0T23:00 --yes")?.ok("a script with a future time")?;
     ensure!(output.err.contains("in the future") && history.points("100")?.len() < 5, "{output:?}");
     history.lab.finish()
 }

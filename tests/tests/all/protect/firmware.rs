@@ -2,11 +2,10 @@
 
 use super::lab::{Lab, text};
 use super::platform::{Platform, create_images, disk, expect_backup};
-use crate::upgrade::{previous_release, release_0_4};
+use crate::upgrade::previous_release;
 use anyhow::{Context, ensure};
 use luna_tests::{Result, run};
 use std::fs;
-use std::path::Path;
 
 const FILES: [&str; 2] = ["state/VARS.fd", "state/tpm/tpm2-00.permall"];
 const KEY: &str = "the-key-that-the-guest-has-sealed";
@@ -179,26 +178,16 @@ fn a_kill_at_any_step_loses_no_state() -> Result {
     lab.finish()
 }
 
-fn blank_state_from(earlier: &Path) -> Result {
+#[test]
+fn the_real_state_outlasts_a_blank_one_from_the_previous_release() -> Result {
+    let Some(previous) = previous_release() else { return Ok(()) };
     let lab = Lab::new("firmware-releases", 2)?;
     let hosts = [protected_guest(&lab)?, Hypervisor::new(&lab, 1)?];
     hosts[0].save(KEY, 0)?;
     hosts[1].boot(BLANK, 0)?;
-    hosts[1].platform.run_by(&[&text(earlier)], "protect VOLUME --now")?.ok("the earlier release")?;
+    hosts[1].platform.run_by(&[&text(previous)], "protect VOLUME --now")?.ok("the previous release")?;
     expect_kept(&lab, KEY)?;
     hosts[1].save(BLANK, 1)?;
     ensure!(noted(&lab, "replaced")?.iter().filter(|content| content.starts_with(KEY)).count() == 2);
     lab.finish()
-}
-
-#[test]
-fn the_real_state_outlasts_a_blank_one_from_the_previous_release() -> Result {
-    previous_release().map_or(Ok(()), |previous| blank_state_from(&previous))
-}
-
-/// Release 0.4.0 replaces the saved state without keeping it.
-#[test]
-#[ignore = "needs a build of release 0.4.0: make test-release"]
-fn the_real_state_outlasts_a_blank_one_from_0_4() -> Result {
-    release_0_4().map_or(Ok(()), |earlier| blank_state_from(&earlier))
 }

@@ -42,7 +42,7 @@ pub(crate) fn compare(one: &Path, other: &Path) -> Result {
 }
 
 fn volume(name: &str, hosts: usize) -> Result<Cluster> {
-    Cluster::with(name, Setup { hosts, bytes: 2 << 30, time_limit: Duration::from_secs(1200), ..Setup::default() })
+    Cluster::with(name, Setup { hosts, bytes: 2 << 30, time_limit: Duration::from_mins(20), ..Setup::default() })
 }
 
 impl Lab {
@@ -65,7 +65,7 @@ impl Lab {
 
     /// Replaces the placeholders of a command line.
     pub(crate) fn expand(&self, word: &str) -> String {
-        let remote = self.remote.as_ref().map_or_else(String::new, |remote| text(&remote.hosts[0].dir));
+        let remote = self.remote.as_ref().map_or_default(|remote| text(&remote.hosts[0].dir));
         let word = word.replace("VOLUME", &text(&self.cluster.hosts[self.host.get()].dir)).replace("SHARE", &text(self.share.path()));
         word.replace("REMOTE", &remote).replace("RECEIVER", &format!("'{}' receive", text(luna_bin())))
     }

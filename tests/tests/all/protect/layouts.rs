@@ -35,7 +35,7 @@ fn a_flat_libvirt_pool_has_a_vm_for_each_domain_of_each_host() -> Result {
 
     // The other site has another mount point, and no platform that knows the guests.
     lab.ok("send VOLUME/web --dir VOLUME/replica/web --to REMOTE/replica/web --via RECEIVER --final")?;
-    lab.ok("restore REMOTE/replica --all")?;
+    lab.ok("replica failover REMOTE/replica")?;
     expect_vms(&lab.json("protect REMOTE --snapshots daily=1 --run")?, &vms)?;
     ensure!(fs::read(lab.expand("REMOTE/web.xml.tpm2-00.permall"))? == b"keys");
     lab.finish()
@@ -65,7 +65,7 @@ fn opennebula_has_symbolic_links_to_overlays_without_an_extension() -> Result {
     symlink("disk.0.snap/1", lab.path("100/5/disk.0"))?;
     host.protect("VOLUME --run", &vms)?;
     expect_backup(&lab, "100/5", "100/5/disk.0.snap/0 100/5/disk.0.snap/1 100/5/disk.1.snap/0 100/5/one-5.xml 101/9c1f0a")?;
-    lab.ok("restore REMOTE/replica --all")?;
+    lab.ok("replica failover REMOTE/replica")?;
     for layer in ["100/5/disk.0.snap/0", "100/5/disk.0.snap/1", "100/5/disk.1.snap/0"] {
         ensure!(fs::read(lab.path(layer))? == fs::read(lab.expand(&format!("REMOTE/{layer}")))?, "{layer} differs");
     }

@@ -2,7 +2,7 @@
 
 use super::lab::{Lab, scribble};
 use super::platform::Platform;
-use crate::upgrade::{previous_release, release_0_4, release_0_5};
+use crate::upgrade::previous_release;
 use anyhow::{Context, ensure};
 use luna_tests::{Result, luna_bin, tool, wait_until};
 use std::fs::{self, File, Permissions};
@@ -17,7 +17,9 @@ fn expect_backups(lab: &Lab, expected: &[u32]) -> Result {
     Ok(())
 }
 
-fn keep_monthly_backups_beside(earlier: &Path) -> Result {
+#[test]
+fn monthly_backups_stay_until_prune_lowers_their_count() -> Result {
+    let Some(previous) = previous_release() else { return Ok(()) };
     let lab = Lab::new("long-term-monthly", 1)?;
     let disk = lab.new_vm(100)?;
     lab.ok("protect VOLUME/images --backup SHARE --backup-keep 1 --backup-chain 1")?;
@@ -31,7 +33,7 @@ fn keep_monthly_backups_beside(earlier: &Path) -> Result {
         lab.ok("protect VOLUME --run")?;
     }
     lab.ok("backup release SHARE --restores")?;
-    Platform::new(&lab, "earlier")?.run_by(&[&earlier.to_string_lossy()], "backup prune SHARE")?.ok("the earlier release")?;
+    Platform::new(&lab, "previous")?.run_by(&[&previous.to_string_lossy()], "backup prune SHARE")?.ok("the previous release")?;
     lab.ok("backup prune SHARE --keep-monthly 0 --dry-run")?;
     expect_backups(&lab, &[2, 3, 4, 5])?;
     lab.ok("backup restore SHARE 100 --at 2 --into VOLUME/test")?;
@@ -54,43 +56,6 @@ fn keep_monthly_backups_beside(earlier: &Path) -> Result {
     lab.ok("backup prune SHARE --removed-vms --keep-monthly 4")?;
     expect_backups(&lab, &[4, 6])?;
     ensure!(lab.json("backup prune SHARE --removed-vms --keep-monthly 0")?[0]["deleted"][1].is_string());
-    lab.finish()
-}
-
-#[test]
-fn monthly_backups_stay_until_prune_lowers_their_count() -> Result {
-    previous_release().map_or(Ok(()), |previous| keep_monthly_backups_beside(&previous))
-}
-
-/// Release 0.4.0 knows no monthly backups, and must take their marks for holds.
-#[test]
-#[ignore = "needs a build of release 0.4.0: make test-release"]
-fn monthly_backups_outlast_a_prune_by_0_4() -> Result {
-    release_0_4().map_or(Ok(()), |earlier| keep_monthly_backups_beside(&earlier))
-}
-
-#[test]
-#[ignore = "needs a build of release 0.5.0: make test-release"]
-fn a_month_keeps_its_last_backup_and_what_0_5_has_kept_for_it() -> Result {
-    let Some(previous) = release_0_5() else { return Ok(()) };
-    let lab = Lab::new("long-term-upgrade", 1)?;
-    let host = Platform::new(&lab, "host")?;
-    lab.new_vm(100)?;
-    let back_up = |luna: &Path, day: &str| {
-        let time = format!("2021-{day} 12:00");
-        let clock = ["env", "TZ=UTC", "NO_FAKE_STAT=1", "DONT_FAKE_MONOTONIC=1", "faketime", "-m", &time, &luna.to_string_lossy()];
-        host.run_by(&clock, "protect VOLUME/images --backup SHARE --backup-keep 1 --backup-chain 1 --backup-keep-monthly 2 --now")?.ok(day)
-    };
-    for day in ["01-10", "01-20", "02-10"] {
-        back_up(&previous, day)?;
-    }
-    expect_backups(&lab, &[1, 3])?;
-    for (day, expected) in
-        [("02-20", &[1, 3, 4][..]), ("03-10", &[1, 3, 4, 5]), ("03-20", &[3, 4, 5, 6]), ("04-10", &[3, 4, 6, 7]), ("04-20", &[6, 7, 8])]
-    {
-        back_up(&luna_bin(), day)?;
-        expect_backups(&lab, expected).context(day)?;
-    }
     lab.finish()
 }
 
@@ -180,6 +145,7 @@ fn a_missing_export_and_a_new_directory_hold_the_command_back_too() -> Result {
     ensure!(has_run());
     let other_share = lab.cluster.dir.join("other-share");
     fs::create_dir(&other_share)?;
+    lab.ok(&format!("backup init {}", other_share.display()))?;
     fs::remove_file(lab.json("backup list SHARE")?[0]["files"][0]["export"].as_str().context("no export")?)?;
     for change in ["--run".to_owned(), format!("--backup {} --run", other_share.display())] {
         lab.fails(&format!("protect VOLUME/images {change}"), "it was not started")?;

@@ -79,8 +79,8 @@ fn expect_refusals_after_a_rename(name: &str, old_image: &str, new_image: &str) 
     expect_refusal(&lab, "replica test REMOTE/replica web --into REMOTE/test")?;
     expect_refusal(&lab, "replica prune REMOTE/replica web --before now")?;
     if !old_image.contains('/') {
-        ensure!(lab.ok("restore REMOTE/replica/web --list")?.err.contains("stands for the guest web-old"));
-        expect_refusal_in(&lab, "REMOTE/replica", "restore web")?;
+        ensure!(lab.ok("replica list REMOTE/replica/web")?.err.contains("stands for the guest web-old"));
+        expect_refusal_in(&lab, "REMOTE/replica", "replica failover web")?;
         expect_refusal_in(&lab, "VOLUME", "replica handover web")?;
     }
     let offers = expect_refusal(&lab, "replica handover VOLUME web")?;

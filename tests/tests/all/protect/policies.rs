@@ -142,14 +142,14 @@ fn the_policies_of_both_sites_follow_a_failover_and_a_failback() -> Result {
     lab.ok("protect VOLUME/images --snapshots daily=2 --replicate REMOTE/replica --via RECEIVER --run")?;
     lab.ok("send VOLUME/images/100 --dir VOLUME/replica/twice --to REMOTE/replica/twice --via RECEIVER")?;
     lab.ok("send VOLUME/.luna-protect/policies.json --dir VOLUME/replica/own --to REMOTE/replica/own --via RECEIVER")?;
-    let refusal = lab.run("restore REMOTE/replica --all --force")?;
+    let refusal = lab.run("replica failover REMOTE/replica --force")?;
     ensure!(refusal.out.contains("has the same images") && refusal.out.contains("Luna's own files"), "{refusal:?}");
     ["twice", "own"].iter().try_for_each(|set| fs::remove_dir_all(lab.expand(&format!("REMOTE/replica/{set}"))))?;
 
-    lab.ok("restore REMOTE/replica --all")?;
+    lab.ok("replica failover REMOTE/replica")?;
     let moved = lab.expand("REMOTE/images/100/disk.raw");
     scribble(moved.as_ref(), 0, 4096, 1)?;
-    ensure!(lab.run("restore REMOTE/replica --all --replace")?.code == 3, "a second failover would roll the VM back");
+    ensure!(lab.run("replica failover REMOTE/replica --replace")?.code == 3, "a second failover would roll the VM back");
     lab.ok("protect REMOTE/images --replicate VOLUME/replica --via RECEIVER --run")?;
     // Only the first run learns of the failover by being refused.
     for _ in 0..2 {
@@ -158,7 +158,7 @@ fn the_policies_of_both_sites_follow_a_failover_and_a_failback() -> Result {
     }
     lab.expect_states(&["100 standby"])?;
     lab.ok("send REMOTE/images/100 --dir REMOTE/replica/100 --to VOLUME/replica/100 --via RECEIVER --final")?;
-    lab.ok("restore VOLUME/replica/100 --replace")?;
+    lab.ok("replica failover VOLUME/replica/100 --replace")?;
     lab.ok(RUN)?;
     lab.expect_states(&["100 protected"])?;
     ensure!(fs::read(disk)? == fs::read(moved)?);

@@ -21,7 +21,9 @@ fn the_word_restore_leads_to_the_restore_of_a_backup() -> Result {
     let content = fs::read(&disk)?;
     lab.ok(RUN)?;
     fs::remove_file(&disk)?;
-    for (line, code) in [("restore SHARE", 1), ("restore SHARE 100", 2), ("restore SHARE 100 --replace --register", 2)] {
+    for (line, code) in
+        [("replica failover SHARE", 1), ("replica list SHARE 100", 1), ("restore SHARE", 2), ("restore SHARE 100 --replace --register", 2)]
+    {
         let output = lab.run(line)?;
         ensure!(output.code == code && output.err.contains("'luna vm restore "), "{line}: {output:?}");
     }
@@ -119,7 +121,7 @@ fn a_file_is_fetched_from_a_mounted_backup() -> Result {
         expect_equal(&lab, "VOLUME/fetched", "/etc/passwd")
     };
     examine().and(tool("umount", &[&view]))?;
-    wait_until("the end of the hold", Duration::from_secs(60), || !is_held())?;
+    wait_until("the end of the hold", Duration::from_mins(1), || !is_held())?;
     lab.finish()
 }
 

@@ -84,7 +84,7 @@ fn a_planned_failover_moves_all_vms_or_none_and_brings_them_back() -> Result {
     (0..2).try_for_each(|_| lab.ok("replica handover VOLUME/images").map(drop))?;
     lab.expect_states(&["100 standby", "900 standby"])?;
     for (option, remaining) in [(" --dry-run", 2), ("", 1)] {
-        ensure!(lab.json(&format!("replica prune REMOTE/replica 100 --before 2999-01-01{option}"))?["deleted"][0].is_string());
+        ensure!(lab.json(&format!("replica prune REMOTE/replica 100 --before 2999-01-01 --yes{option}"))?["deleted"][0].is_string());
         ensure!(lab.json("replica list REMOTE/replica 100")?["recovery_points"].as_array().map(Vec::len) == Some(remaining));
     }
     // The overlay brings its template along, and is registered only afterwards.
@@ -149,7 +149,7 @@ fn a_regrouped_disk_keeps_its_last_replica_until_its_own_set_has_one() -> Result
     let obstacle = lab.expand("REMOTE/replica/web");
     fs::write(&obstacle, "")?;
     host.run("protect VOLUME --run")?;
-    let pruned = lab.json("replica prune REMOTE/replica/images --before 2999-01-01")?;
+    let pruned = lab.json("replica prune REMOTE/replica/images --before 2999-01-01 --yes")?;
     ensure!(pruned["spared"][0].is_string(), "{pruned}");
     fs::remove_file(obstacle)?;
     fs::create_dir(lab.path("images/web"))?;

@@ -230,6 +230,6 @@ fn a_restore_onto_a_bare_mount_point_says_that_the_volume_is_not_mounted() -> Re
     let refused = refused?;
     ensure!(refused.code == 1 && refused.err.contains("is not mounted; mount it first") && !refused.err.contains("chattr"), "{refused:?}");
     let output = restore()?;
-    ensure!(output.code == 0 && output.err.contains("is not mounted, so"), "{output:?}");
+    ensure!(output.code == 1 && host.root.join("vms").read_dir()?.count() == 0, "{output:?}");
     lab.finish()
 }

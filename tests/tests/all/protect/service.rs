@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 struct Service(Child);
 
@@ -72,7 +72,7 @@ exec RECEIVER
     fs::rename(lab.path("new"), lab.path("images/102"))?;
     await_protected(&lab, 3, PATIENCE)?;
     drop(first);
-    lab.ok("restore REMOTE/replica --all --into REMOTE/test")?;
+    lab.ok("replica test REMOTE/replica --into REMOTE/test")?;
     for disk in [100, 101, 102].map(|id| format!("images/{id}/disk.raw")) {
         compare(lab.expand(&format!("REMOTE/test/{disk}")).as_ref(), &lab.path(disk))?;
     }
@@ -123,7 +123,7 @@ fn the_cost_of_protecting_500_idle_vms() -> Result {
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let is_running = move || stopped.recv_timeout(Duration::from_millis(200)) == Err(std::sync::mpsc::RecvTimeoutError::Timeout);
     let sampler = std::thread::spawn(move || std::iter::from_fn(|| is_running().then(|| memory_kib(&pid))).max());
-    await_protected(&lab, 500, Duration::from_secs(3000))?;
+    await_protected(&lab, 500, Duration::from_mins(50))?;
     drop(stop);
     println!("peak memory of the service and its workers: {} MiB", sampler.join().ok().flatten().context("no sample")? >> 10);
     drop(service);

@@ -26,7 +26,8 @@ fn files(set: &Path, extension: &str) -> Result<Vec<PathBuf>> {
 
 /// Runs a command, checks how many backups each set has afterwards, and returns the warnings.
 fn expect_counts(lab: &Lab, line: &str, sets: &[PathBuf], expected: &[usize]) -> Result<String> {
-    let output = lab.ok(line)?;
+    let output = lab.run(line)?;
+    ensure!(output.code == i32::from(output.err.contains("skipping the volume")), "{line}: {output:?}");
     let counts = sets.iter().map(|set| Ok(files(set, "json")?.len())).collect::<Result<Vec<_>>>()?;
     ensure!(counts == expected, "'{line}' has left {counts:?} backups instead of {expected:?}: {output:?}");
     Ok(output.err)

@@ -172,46 +172,6 @@ fn a_container_fails_back_with_a_new_mac_address_and_host_name() -> Result {
     lab.finish()
 }
 
-#[test]
-fn the_backups_of_the_previous_release_get_their_owners_once() -> Result {
-    let Some(previous) = previous_release() else { return Ok(()) };
-    let lab = Lab::new("successors-upgrade", 1)?;
-    let host = Platform::new(&lab, "host")?;
-    let back_up = |luna: &Path, day: u8| {
-        let line = "protect VOLUME/images --backup SHARE --backup-keep 9 --backup-chain 1 --now";
-        run_by(&host, luna, &format!("2021-03-0{day} 12:00"), line)?.ok(line)
-    };
-    create(&lab, &host, "payroll")?;
-    back_up(&previous, 1)?;
-    // The first clone fails.
-    for day in [2, 3] {
-        fs::remove_dir_all(lab.path("images/106"))?;
-        host.write(CONFIGURATION, PLACEHOLDER)?;
-        host.run_by(&[&text(&previous)], "protect VOLUME --forget")?;
-        replace_image(&lab)?;
-        back_up(&previous, day)?;
-    }
-    configure(&host, "shop", "first")?;
-    back_up(&previous, 4)?;
-    configure(&host, "shop", "second")?;
-    back_up(&previous, 5)?;
-    replace_image(&lab)?;
-    let output = back_up(&luna_bin(), 6)?;
-    ensure!(output.err.contains("the backups up to 00002-"), "{output:?}");
-    back_up(&previous, 7)?;
-    expect_backups(&lab, "payroll", &[1])?;
-    expect_backups(&lab, "shop", &[3, 4, 5, 6, 7])?;
-
-    // Only the fifth backup has tied the earlier ones of shop to the later ones.
-    lab.ok("backup hold SHARE shop --at 4")?;
-    lab.ok("backup prune SHARE --keep 1")?;
-    expect_backups(&lab, "", &[1, 2, 4, 5, 7])?;
-    lab.ok("backup prune SHARE --removed-disks")?;
-    expect_backups(&lab, "shop", &[4, 7])?;
-    host.run("vm restore SHARE shop --at 4 --replace --register")?.ok("the restore")?;
-    lab.finish()
-}
-
 fn define(host: &Platform<'_>, name: &str, uuid: &str, image: &str) -> Result {
     let devices = disk("vda", "raw", &format!("VOLUME/{image}"));
     let xml = format!("<domain><name>{name}</name><uuid>{uuid}</uuid><devices>{devices}</devices></domain>");

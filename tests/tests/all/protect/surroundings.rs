@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 const RUN: &str = "protect VOLUME --run";
 /// Makes a file a disk image whatever its name, and one whose writers the daemon reports.
 const LARGE_BYTES: u64 = 16 << 20;
@@ -305,7 +305,7 @@ fn the_copies_of_a_run_that_left_no_record_are_not_trusted() -> Result {
     files.filter(|file| file.ends_with(".job")).try_for_each(fs::remove_file)?;
     scribble(&disk, 0, 4096, 1)?;
     lab.ok(RUN)?;
-    lab.ok("restore REMOTE/replica/100 --into REMOTE/test")?;
+    lab.ok("replica test REMOTE/replica/100 --into REMOTE/test")?;
     compare(&disk, lab.expand("REMOTE/test/disk.raw").as_ref())?;
     compare(&disk, &newest_snapshot(&lab)?)?;
     lab.finish()

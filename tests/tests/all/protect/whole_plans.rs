@@ -83,7 +83,7 @@ fn a_time_means_the_past_even_beside_a_backup_from_the_future() -> Result {
         let output = run_at(now, &format!("backup restore SHARE 100 --dry-run --at {at}"))?;
         ensure!(output.out.contains(backup) && output.err.contains("in the future") == is_in_future, "{at}: {output:?}");
     }
-    ensure!(run_at(now, "backup release SHARE 100 --at 23:00")?.out.contains("nothing to release"));
+    ensure!(run_at(now, "backup release SHARE 100 --at 23:00")?.out.contains("released 00003"));
     ensure!(run_at(now, "backup release SHARE 100 --at 8:30")?.out.contains("released 00004"));
     lab.finish()
 }

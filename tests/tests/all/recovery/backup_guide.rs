@@ -14,7 +14,7 @@ const PAGE: &str = "docs/backup.md";
 const OFFSITE_RECIPES: [&str; 2] = ["Keep an offsite copy", "Replace a lost share"];
 const PROMPT: &str = "$ ";
 const OMISSION: &str = "...";
-const FIRST_COPIES_TIMEOUT: Duration = Duration::from_secs(180);
+const FIRST_COPIES_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// A line without what differs from run to run: numbers, the unit of an age, and the width of columns.
 fn pattern(line: &str) -> String {

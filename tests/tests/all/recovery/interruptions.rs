@@ -20,13 +20,13 @@ fn a_guest_survives_a_killed_daemon_and_an_eviction_under_systemd() -> Result {
     let other = &machines.all[1];
     let settings = "[Service]\nEnvironment=LUN=/dev/mapper/mpatha \"OPTIONS=-o resume\"\n";
     std::fs::write(host.path("/etc/systemd/system/luna@.service"), UNIT.replace("@SBIN@", "/usr/local/sbin") + settings)?;
-    sh(host, "luna mkfs --label vms --slots 4 /dev/mapper/mpatha; systemctl daemon-reload; systemctl start luna@vms")?;
+    sh(host, "luna mkfs -f --label vms --slots 4 /dev/mapper/mpatha; systemctl daemon-reload; systemctl start luna@vms")?;
     sh(other, "mkdir -p /srv/vms; luna mount /dev/mapper/mpatha /srv/vms")?;
     let service = || sh(host, "systemctl show luna@vms --property=MainPID,NRestarts,ActiveState,OOMPolicy");
     let service_before = service()?;
     ensure!(service_before.contains("OOMPolicy=continue"));
     let wait_for_event = |event: &str| {
-        wait_until(event, Duration::from_secs(180), || other.sh("luna events /srv/vms").is_ok_and(|events| events.out.contains(event)))
+        wait_until(event, Duration::from_mins(3), || other.sh("luna events /srv/vms").is_ok_and(|events| events.out.contains(event)))
     };
     let web = running_guest(host)?;
     let first = web.verdict()?.approved()?;

@@ -22,6 +22,7 @@ luna protect /srv/vms --snapshots daily=7 --run
 luna snapshot web/data.raw old-1.raw --name manual
 virsh undefine old --nvram
 rm old-?.raw
+luna undelete /srv/vms --purge
 luna protect /srv/vms --forget";
 
 /// One key of each element of an array in the output.
@@ -40,7 +41,7 @@ fn vms_are_listed_with_their_hosts_disks_and_leftovers() -> Result {
         Judge { host, domain: "db" }.create(["/srv/vms/db-1.raw", "/srv/vms/db-2.raw"])?;
         sh(host, HISTORY)?;
         let has_host = || column(other, "vm list", "vms", "hosts").is_ok_and(|hosts| hosts[2] == json!(["hosta"]));
-        wait_until("the host of the running guest", Duration::from_secs(60), has_host)?;
+        wait_until("the host of the running guest", Duration::from_mins(1), has_host)?;
         sh(other, "luna vm list /srv/vms; luna vm list /srv/vms web")?;
         for (command, array, key, expected) in [
             ("vm list /srv/vms", "vms", "names", json!([["db"], [], ["web"]])),
@@ -60,7 +61,7 @@ fn vms_are_listed_with_their_hosts_disks_and_leftovers() -> Result {
         }
         // The deleted image holds these blocks until the daemon has freed it.
         let is_counted = || column(other, "vm list", "unused", "reclaimable").is_ok_and(|freed| freed[0].as_u64() >= Some(8 << 20));
-        wait_until("the blocks that two snapshots share", Duration::from_secs(60), is_counted)?;
+        wait_until("the blocks that two snapshots share", Duration::from_mins(1), is_counted)?;
         ensure!(!sh(other, "luna vm list 3</srv/vms/web/detached.raw")?.contains("detached"), "an open image is called unused");
         for command in ["luna vm list /srv/vms mail", "luna disks mail"] {
             ensure!(other.sh(command)?.code == 1, "{command} has not failed");

@@ -210,7 +210,7 @@ fn the_volume() -> Result {
         web.change_secrets("second")?;
         web.virsh(EXTERNAL_SNAPSHOT)?;
         sh(web.host, "virsh destroy web; luna umount /srv/vms; blkdiscard --force /dev/mapper/mpatha")?;
-        sh(web.host, "luna mkfs --label vms --slots 4 /dev/mapper/mpatha; luna mount /dev/mapper/mpatha /srv/vms")?;
+        sh(web.host, "luna mkfs -f --label vms --slots 4 /dev/mapper/mpatha; luna mount /dev/mapper/mpatha /srv/vms")?;
 
         manual::RESTORE_VOLUME.run(web.host, &good.time)?;
         boot(web, &good.verdict)?;

@@ -38,7 +38,7 @@ pub(super) fn with_sites(host_counts: &[usize], test: impl FnOnce(&Machines) -> 
     judge::install(&machines)?;
     let mut first_host = 0;
     for count in host_counts {
-        machines.all[first_host].sh("luna mkfs --label vms --slots 4 /dev/mapper/mpatha")?.ok("luna mkfs")?;
+        machines.all[first_host].sh("luna mkfs -f --label vms --slots 4 /dev/mapper/mpatha")?.ok("luna mkfs")?;
         first_host += count;
     }
     for host in &machines.all {

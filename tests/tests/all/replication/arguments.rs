@@ -16,16 +16,9 @@ use std::{
 fn bad_options_and_names_are_refused(sites: &Sites) -> Result {
     let mut set = Set::new(sites, "names", &[("vm.raw", BLOCK)])?;
     let send = |set: &Set, options: &[&str]| luna(&set.send_args(A, &receiver(""), options));
-    let bad_options: [&[&str]; 6] = [
-        &["--every", "0s"],
-        &["--every", "2d"],
-        &["--every", "soon"],
-        &["--timeout", "10ms"],
-        &["--keep", "many"],
-        &["--every", "5s", "--claim"],
-    ];
+    let bad_options = [["--timeout", "10ms"], ["--timeout", "2h"], ["--keep", "many"]];
     for options in bad_options {
-        expect_exit(&send(&set, options)?, USAGE, options[0])?;
+        expect_exit(&send(&set, &options)?, USAGE, options[0])?;
     }
     expect_exit(&send(&set, &["--to", "relative/path"])?, USAGE, "relative/path")?;
     expect_exit(&send(&set, &[&text(set.path(A, "missing.raw"))])?, FAILED, "missing.raw")?;
@@ -58,7 +51,7 @@ fn bad_options_and_names_are_refused(sites: &Sites) -> Result {
 
     let chatty_shell = format!("echo Welcome to the second site; {}", receiver(""));
     expect_exit(&luna(&set.send_args(A, &chatty_shell, &[]))?, FAILED, "Welcome")?;
-    expect_exit(&luna(&["restore", &text(set.image_dir(A))])?, FAILED, "replica")?;
+    expect_exit(&luna(&["replica", "failover", &text(set.image_dir(A))])?, FAILED, "no replica directory")?;
     Ok(())
 }
 
@@ -122,12 +115,12 @@ fn users_without_privileges_replicate_and_fail_over(sites: &Sites) -> Result {
         let point = set.expect_round(A, output)?.point;
         ensure!(fs::metadata(set.snapshot(B, "vm.raw", &point))?.uid() == USERS[B], "the replica does not belong to the receiving user");
     }
-    run_as(B, set.restore_args(B, &[]))?.ok("luna restore")?;
+    run_as(B, set.replica_args("failover", B, &[]))?.ok("luna replica failover")?;
     set.images[B] = set.images[A].clone();
     set.write(B, "vm.raw", BLOCK, BLOCK)?;
     let output = send(&set, B)?;
     set.expect_round(B, output)?;
-    run_as(A, set.restore_args(A, &["--replace"]))?.ok("luna restore --replace")?;
+    run_as(A, set.replica_args("failover", A, &["--replace"]))?.ok("luna replica failover --replace")?;
     set.images[A] = set.images[B].clone();
     set.verify_images(A)?;
 

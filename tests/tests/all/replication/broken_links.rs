@@ -2,7 +2,7 @@
 
 use super::link::{BEGIN, DATA, DONE, END, Fault, GREETING, HELLO, INVENTORY, READY};
 use super::link::{Direction, Frame, send_and_cut, send_through};
-use super::service::Service;
+use super::policy::Policy;
 use super::set::Set;
 use super::sites::{A, B, BLOCK, FAILED, KIB, MAX_OVERHEAD_BYTES, MIB, Sites, expect_exit, luna, receiver, seed, setup};
 use anyhow::{Context, ensure};
@@ -112,15 +112,14 @@ fn a_lost_confirmation_or_a_repeated_frame_sends_nothing_twice(sites: &Sites) ->
     Ok(())
 }
 
-fn the_service_retries_until_the_link_is_back(sites: &Sites) -> Result {
+fn a_policy_retries_until_the_link_is_back(sites: &Sites) -> Result {
     let mut set = Set::new(sites, "retry", &[("vm.raw", 64 * KIB)])?;
     let cable = sites.scratch().join("cable");
-    let service = Service::start(&set, A, &format!("test -e '{}' && exec {}", cable.display(), receiver("")), &[])?;
-    let failure = service.wait_for("error", 1)?;
-    ensure!(failure["recovery_point"].is_null(), "{failure}");
+    let policy = Policy::with_condition(&set, &format!("test -e '{}'", cable.display()))?;
+    expect_exit(&policy.run_if_due()?, FAILED, "connection")?;
+    set.expect_health_at(A, "no-first-copy")?;
     std::fs::write(&cable, "")?;
-    service.wait_for_delivery(&set, A)?;
-    service.stop()?;
+    policy.expect_round(&mut set, policy.run_if_due()?)?;
     set.send(A)?;
     Ok(())
 }
@@ -139,6 +138,6 @@ fn a_broken_link_loses_nothing() -> Result {
 fn retries_send_nothing_twice() -> Result {
     let sites = Sites::new("links", 1)?;
     sites.run(a_lost_confirmation_or_a_repeated_frame_sends_nothing_twice)?;
-    sites.run(the_service_retries_until_the_link_is_back)?;
+    sites.run(a_policy_retries_until_the_link_is_back)?;
     sites.finish()
 }

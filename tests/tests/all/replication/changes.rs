@@ -49,7 +49,7 @@ fn an_image_is_rolled_back_or_replaced(sites: &Sites) -> Result {
     let monday = set.images[A].clone();
     set.write(A, "vm.raw", MIB, 64 * KIB)?;
     set.send(A)?;
-    luna(&["rollback", &image, "monday"])?.ok("luna rollback")?;
+    luna(&["rollback", &image, "monday", "--discard"])?.ok("luna rollback")?;
     set.images[A] = monday;
     expect_sent(&mut set, 64 * KIB, "a rollback")?;
 
@@ -191,7 +191,7 @@ fn a_replica_is_defragmented_once_a_day() -> Result {
     let sites = Sites::with("replica-defrag", [setup(1), Setup { options: "autodefrag", ..setup(1) }])?;
     let mut set = Set::new(&sites, "daily", &[("vm.raw", MIB)])?;
     set.send(A)?;
-    set.age(B, Duration::from_secs(24 * 3600))?;
+    set.age(B, Duration::from_hours(24))?;
     let offsets: Vec<usize> = (0..MIB).step_by(4 * BLOCK).collect();
     set.write_each(A, "vm.raw", &offsets, 3 * BLOCK)?;
     let point = set.send(A)?.point;
@@ -211,7 +211,7 @@ fn the_daily_pass_does_not_enlarge_the_replica_of_an_idle_image() -> Result {
     set.write_each(A, "vm.raw", &offsets, 3 * BLOCK)?;
     let fragmented = set.send(A)?.point;
     // The fragmented recovery point becomes the only one of the previous day.
-    set.age(B, Duration::from_secs(24 * 3600))?;
+    set.age(B, Duration::from_hours(24))?;
     fs::remove_file(set.snapshot(B, "vm.raw", &first))?;
     fs::remove_file(set.replica_dir(B).join(format!("{first}.json")))?;
     let unchanged = set.send(A)?.point;

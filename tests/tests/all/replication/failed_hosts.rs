@@ -1,12 +1,10 @@
 //! A host or the target's LUN fails during a transfer, and another host continues from the last checkpoint.
 
 use super::link::{DONE, Fault, send_and_cut, send_through};
-use super::service::Service;
 use super::set::Set;
-use super::sites::{A, B, BLOCK, FAILED, KIB, MIB, PATIENCE, Sites, expect_exit, receiver, setup, text};
+use super::sites::{A, B, BLOCK, FAILED, KIB, MIB, PATIENCE, Sites, expect_exit, luna, receiver, setup, text};
 use anyhow::{Context, ensure};
 use luna_tests::{Kind, Result, Setup, wait_until};
-use rustix::process::Signal;
 use std::time::Duration;
 
 fn another_source_host_continues_the_transfer(sites: &Sites) -> Result {
@@ -50,44 +48,6 @@ fn another_target_host_continues_from_the_periodic_checkpoint() -> Result {
     sites.finish()
 }
 
-fn the_services_survive_the_loss_of_a_host_on_each_site(sites: &Sites) -> Result {
-    let mut set = Set::new(sites, "services", &[("vm.raw", 64 * KIB)])?;
-    let second_target = text(set.replica_dir_on(B, 1));
-    let start = |set: &Set| Service::start(set, A, &receiver(""), &["--to", &second_target]);
-    let mut states = vec![set.images[A].clone()];
-    let mut write = |set: &mut Set| set.write(A, "vm.raw", 0, BLOCK).map(|()| states.push(set.images[A].clone()));
-
-    let first = start(&set)?;
-    first.wait_for_delivery(&set, A)?;
-    set.hosts[A] = 1;
-    let second = start(&set)?;
-    first.wait_for("recovery_point", first.events().len() + 1)?;
-    ensure!(second.events().is_empty(), "two services are sending: {:?}", second.events());
-
-    // The sender outlives its daemon, and must not stand in the way.
-    sites.kill_daemon(A, 0)?;
-    write(&mut set)?;
-    second.wait_for_delivery(&set, A)?;
-    drop(first);
-
-    sites.clusters[A].remount(0)?;
-    set.hosts[A] = 0;
-    let third = start(&set)?;
-    second.signal(Signal::KILL)?;
-    write(&mut set)?;
-    third.wait_for_delivery(&set, A)?;
-
-    sites.kill_daemon(B, 0)?;
-    set.hosts[B] = 1;
-    write(&mut set)?;
-    third.wait_for_delivery(&set, A)?;
-    third.stop()?;
-    set.verify_among(&states)?;
-    set.send(A)?;
-    sites.clusters[B].remount(0)?;
-    Ok(())
-}
-
 /// Cuts the power of site B: its LUN loses unflushed writes, and its host fails.
 fn cut_power(sites: &Sites, seed: u64) -> Result {
     sites.clusters[B].server.as_ref().context("no server")?.power_cut(seed)?;
@@ -125,9 +85,20 @@ fn replication_continues_after_a_host_has_failed() -> Result {
 }
 
 #[test]
-#[ignore = "waits for several intervals: make test-release"]
-fn another_service_takes_over() -> Result {
-    let sites = Sites::with("hosts", [setup(2), Setup { kind: Kind::LunaVolatile, ..setup(2) }])?;
-    sites.run(the_services_survive_the_loss_of_a_host_on_each_site)?;
+fn the_next_target_is_tried_after_a_failure() -> Result {
+    let sites = Sites::with("next-target", [setup(1), setup(2)])?;
+    let mut set = Set::new(&sites, "vm", &[("vm.raw", 64 * KIB)])?;
+    let send = set.send_args(A, &receiver(""), &["--to", &text(set.replica_dir_on(B, 1))]);
+    let output = luna(&send)?;
+    ensure!(output.out.lines().count() == 1, "the first target has failed: {output:?}");
+    set.expect_round(A, output)?;
+
+    sites.kill_daemon(B, 0)?;
+    set.hosts[B] = 1;
+    set.write(A, "vm.raw", 0, BLOCK)?;
+    let output = luna(&send)?;
+    ensure!(output.out.lines().count() == 2, "expected a failure and a delivery: {output:?}");
+    set.expect_round(A, output)?;
+    sites.clusters[B].remount(0)?;
     sites.finish()
 }

@@ -1,8 +1,8 @@
 //! The target runs out of space, or the source is about to.
 
-use super::service::Service;
+use super::policy::Policy;
 use super::set::Set;
-use super::sites::{A, B, BLOCK, FAILED, MIB, NEEDS_DECISION, PATIENCE, Sites, expect_exit, luna, number, receiver, text};
+use super::sites::{A, B, BLOCK, FAILED, MIB, NEEDS_DECISION, PATIENCE, Sites, expect_exit, luna, number, text};
 use anyhow::ensure;
 use luna_tests::{Result, wait_until};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
@@ -12,7 +12,7 @@ fn a_full_target_keeps_its_recovery_points_and_the_partial_one(sites: &Sites) ->
     let mut set = Set::new(sites, "target", &[("vm.raw", MIB)])?;
     let target = text(set.replica_dir(B));
     set.send(A)?;
-    set.age(B, Duration::from_secs(120))?;
+    set.age(B, Duration::from_mins(2))?;
     set.send(A)?;
     let before = set.list(B)?;
     luna(&["quota", &target, "--size", "16M"])?.ok("luna quota")?;
@@ -44,24 +44,20 @@ fn a_nearly_full_source_gives_up_its_recovery_points_and_compares_later(sites: &
     let filler = File::create(set.path(A, "filler"))?;
     leave_free(&filler, 4)?;
     set.send(A)?;
-    let service = Service::start(&set, A, &receiver(""), &[])?;
-    service.wait_for("recovery_point", 0)?;
+    let policy = Policy::new(&set)?;
+    policy.expect_round(&mut set, policy.run_if_due()?)?;
     leave_free(&filler, 1)?;
-    let pause = service.wait_for("error", 0)?;
-    ensure!(pause["error"].as_str().is_some_and(|error| error.contains("free")), "{pause}");
-    wait_until("the source deletes its recovery points", PATIENCE, || set.list(A).is_ok_and(|points| points.is_empty()))?;
+    expect_exit(&policy.run_if_due()?, FAILED, "only 1 %")?;
+    ensure!(set.list(A)?.is_empty(), "the source has kept its recovery points");
     let delivered = set.verify(A)?[B].clone();
     set.write(A, "vm.raw", MIB, BLOCK)?;
 
     leave_free(&filler, 4)?;
-    let still_paused = service.wait_for("error", service.events().len())?;
-    ensure!(still_paused["error"].as_str().is_some_and(|error| error.contains("only 4 %")), "{still_paused}");
-    ensure!(set.list(B)? == delivered && set.list(A)?.is_empty(), "the service has resumed below 5 %: {:?}", service.events());
-    let paused_events = service.events().len();
+    expect_exit(&policy.run_now()?, FAILED, "only 4 %")?;
+    ensure!(set.list(B)? == delivered && set.list(A)?.is_empty(), "the policy has resumed below 5 %");
     leave_free(&filler, 7)?;
-    let resumed = service.wait_for("recovery_point", paused_events)?;
-    ensure!(number(&resumed["sent_bytes"])? < 2 * MIB, "one of four MiB has changed: {resumed}");
-    service.stop()?;
+    let sent_bytes = policy.expect_round(&mut set, policy.run_if_due()?)?;
+    ensure!(sent_bytes < 2 * MIB, "one of four MiB has changed, but {sent_bytes} bytes were sent");
     set.send(A)?;
     drop(filler);
     Ok(())
@@ -77,11 +73,10 @@ fn a_replicated_image_stays_in_its_quota(sites: &Sites) -> Result {
     luna(&["quota", &tenant, "--remove"])?.ok("removing a quota that a recovery point counts toward")?;
 
     luna(&["quota", &tenant, "--size", "4200K"])?.ok("luna quota")?;
-    let service = Service::start(&set, A, &receiver(""), &[])?;
-    let names_quota = |event: &serde_json::Value| event["error"].as_str().is_some_and(|error| error.contains("quota"));
-    wait_until("the service pauses", PATIENCE, || service.events().iter().any(names_quota))?;
-    wait_until("the source deletes its recovery points", PATIENCE, || set.list(A).is_ok_and(|points| points.is_empty()))?;
-    service.stop()?;
+    // The data counts toward the new quota only some time after a round has replaced the older recovery point.
+    let policy = Policy::new(&set)?;
+    wait_until("the policy pauses", PATIENCE, || policy.run_now().is_ok_and(|output| output.err.contains("% of the quota of")))?;
+    ensure!(set.list(A)?.is_empty(), "the source has kept its recovery points");
     Ok(())
 }
 
@@ -94,7 +89,7 @@ fn a_primary_site_without_its_own_recovery_point_is_not_rolled_back(sites: &Site
     leave_free(&filler, 1)?;
     set.try_send(B, &[])?.ok("luna send")?;
     filler.set_len(0)?;
-    expect_exit(&luna(&set.restore_args(B, &["--replace"]))?, NEEDS_DECISION, "has sent newer data")
+    expect_exit(&luna(&set.replica_args("failover", B, &["--replace"]))?, NEEDS_DECISION, "has sent newer data")
 }
 
 fn the_receiver_warns_and_then_leaves_the_last_space_to_vms(sites: &Sites) -> Result {
@@ -124,19 +119,18 @@ fn a_full_volume_pauses_replication() -> Result {
 }
 
 #[test]
-fn the_source_gives_up_its_snapshots_while_it_waits_for_a_full_target() -> Result {
+fn the_source_gives_up_its_snapshots_although_the_target_is_full() -> Result {
     let sites = Sites::new("replica-both-full", 1)?;
     let mut set = Set::new(&sites, "waiting", &[("vm.raw", MIB)])?;
     set.send(A)?;
     luna(&["quota", &text(set.replica_dir(B)), "--size", "4M"])?.ok("luna quota")?;
     set.resize(A, "vm.raw", 8 * MIB)?;
     set.write(A, "vm.raw", 0, 8 * MIB)?;
-    let service = Service::start(&set, A, &receiver(""), &[])?;
-    service.wait_for("error", 0)?;
+    let policy = Policy::new(&set)?;
+    expect_exit(&policy.run_if_due()?, FAILED, "No space left")?;
     leave_free(&File::create(set.path(A, "filler"))?, 1)?;
-    // The next attempt is due a minute after the refusal.
-    wait_until("the source deletes its recovery points", Duration::from_secs(30), || set.list(A).is_ok_and(|points| points.is_empty()))?;
-    service.stop()?;
+    expect_exit(&policy.run_if_due()?, FAILED, "only 1 %")?;
+    ensure!(set.list(A)?.is_empty(), "the source has kept its recovery points");
     drop(set);
     sites.finish()
 }

@@ -29,7 +29,7 @@ fn a_departed_disk_is_kept_and_reported_until_that_is_acknowledged(sites: &Sites
     }
     set.expect_health("disk-departed")?;
     let newest = set.newest(B)?;
-    set.try_restore(B, &["--prune", &newest])?.ok("luna restore --prune")?;
+    set.try_replica("prune", B, &["--before", &newest])?.ok("luna replica prune")?;
     ensure!(set.point_names(B)? == [last, newest], "{:?}", set.list(B)?);
     let last = send_on(&set, 0, &["--acknowledge"])?;
     set.expect_health("ok")?;
@@ -40,7 +40,7 @@ fn a_departed_disk_is_kept_and_reported_until_that_is_acknowledged(sites: &Sites
     }
     set.expect_health("incomplete")?;
     expect_exit(&set.try_restore(B, &[])?, NEEDS_DECISION, &format!("--at {last}"))?;
-    let forced = luna(&["restore", &text(set.replica_dir(B)), "--force"])?.ok("luna restore")?;
+    let forced = luna(&["replica", "failover", &text(set.replica_dir(B)), "--force"])?.ok("luna replica failover")?;
     ensure!(forced.out.contains("no disk") && !forced.out.contains("Start the VM"), "{forced:?}");
     Ok(())
 }
@@ -51,7 +51,7 @@ fn a_wrong_clock_is_reported_and_does_not_pass_off_new_data_as_old(sites: &Sites
     let time = set.list(B)?[0].time.clone();
     luna(&set.send_args(A, &format!("{} -2d {}", FAKETIME.join(" "), receiver("")), &[]))?.ok("luna send")?;
     set.expect_health_at(A, "wrong-clock")?;
-    expect_exit(&set.try_restore(B, &["--at", &time, "--into", &text(set.path(B, "clock-test"))])?, 0, &old)?;
+    expect_exit(&set.try_replica("test", B, &["--at", &time, "--into", &text(set.path(B, "clock-test"))])?, 0, &old)?;
     send_on(&set, 1, &[])?;
     set.expect_health("wrong-clock")?;
     send_on(&set, 0, &[])?;

@@ -1,4 +1,4 @@
-//! `kill -9` of the sender, the receiver, `luna restore` or a daemon, at each system call with which the commands change a volume.
+//! `kill -9` of the sender, the receiver, a failover or a daemon, at each system call with which the commands change a volume.
 //!
 //! Afterwards every listed recovery point must be right, the same command must succeed, on the other host if a daemon was killed, and
 //! nothing may be left over. CI tries a sample of the steps; `LUNA_SAMPLE` selects it.
@@ -81,7 +81,7 @@ impl<'a> Sweep<'a> {
         let output = match self.traced {
             Traced::Sender => run("strace", &[traced_luna, set.send_args(self.source(), &receiver(""), &[])].concat())?,
             Traced::Receiver => luna(&set.send_args(self.source(), &format!("strace '{}' receive", traced_luna.join("' '")), &[]))?,
-            Traced::Restore => run("strace", &[traced_luna, set.restore_args(self.site(), &["--replace"])].concat())?,
+            Traced::Restore => run("strace", &[traced_luna, set.replica_args("failover", self.site(), &["--replace"])].concat())?,
         };
         ensure!(!output.err.contains("panicked"), "{output:?}");
         Ok(())
@@ -120,7 +120,7 @@ impl<'a> Sweep<'a> {
         let is_restored = |name: &String| fs::read(set.image(site, name)).is_ok_and(|found| found == *restored[name]);
         let restored_count = restored.keys().filter(|name| is_restored(name)).count();
         if (1..restored.len()).contains(&restored_count) {
-            expect_exit(&set.try_send(site, &[])?, NEEDS_DECISION, "luna restore").context("half of the images are restored")?;
+            expect_exit(&set.try_send(site, &[])?, NEEDS_DECISION, "was interrupted").context("half of the images are restored")?;
         }
         let replaced = set.images[site].clone();
         set.restore(site, &["--replace"])?;

@@ -1,12 +1,10 @@
 //! Mistakes that would leave a VM unprotected, or let stale data win, without anybody noticing.
 
-use super::service::Service;
 use super::set::Set;
 use super::sites::{A, B, BLOCK, FAILED, NEEDS_DECISION, PATIENCE, Sites, expect_exit, luna, receiver, text};
 use anyhow::ensure;
 use luna_tests::{Result, tool, wait_until};
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
 
 fn a_claim_that_the_other_site_has_not_heard_has_no_effect(sites: &Sites) -> Result {
     let mut set = Set::new(sites, "unheard", &[("vm.raw", BLOCK)])?;
@@ -29,10 +27,7 @@ fn one_vm_cannot_take_the_directory_of_another(sites: &Sites) -> Result {
     let send = |dir, to, options: &[&str]| {
         luna(&[&["send", &text(second.image_dir(A)), "--dir", &text(dir), "--to", &text(to), "--via", &receiver("")], options].concat())
     };
-    let service = Service::start(&first, A, &receiver(""), &[])?;
-    service.wait_for("recovery_point", 0)?;
-    expect_exit(&send(first.replica_dir(A), first.replica_dir(B), &["--every", "1s"])?, NEEDS_DECISION, "other images")?;
-    service.stop()?;
+    expect_exit(&send(first.replica_dir(A), first.replica_dir(B), &[])?, NEEDS_DECISION, "other images")?;
     expect_exit(&send(second.replica_dir(A), second.path(B, "replica"), &[])?, NEEDS_DECISION, "other VMs")?;
     expect_exit(&send(second.path(A, "replica"), second.replica_dir(B), &[])?, NEEDS_DECISION, "other VMs")
 }
@@ -42,15 +37,17 @@ fn what_the_other_site_would_lack_is_named(sites: &Sites) -> Result {
     fs::write(set.image(A, "db@prod.raw"), "an image")?;
     luna(&["snapshot", &text(set.image(A, "vm.raw")), "--name", "monday"])?.ok("luna snapshot")?;
     tool("qemu-img", &["create", "-u", "-f", "qcow2", "-F", "raw", "-b", "../base.raw", &text(set.image(A, "overlay.qcow2")), "1M"])?;
-    let warnings = luna(&set.send_args(A, &receiver(""), &[]))?.ok("luna send")?.err;
+    let incomplete = luna(&set.send_args(A, &receiver(""), &[]))?;
+    expect_exit(&incomplete, FAILED, "lacks files that the VM needs")?;
+    let warnings = incomplete.err;
     ensure!(
-        warnings.contains("db@prod.raw has") && warnings.contains("overlay.qcow2 needs") && warnings.lines().count() == 2,
+        warnings.contains("db@prod.raw has") && warnings.contains("overlay.qcow2 needs") && warnings.lines().count() == 4,
         "{warnings}"
     );
 
     let subset = ["send", &text(set.image(A, "vm.raw")), "--dir", &text(set.replica_dir(A)), "--to", &text(set.replica_dir(B))];
     luna(&[&subset[..], &["--via", &receiver("")]].concat())?.ok("luna send")?;
-    let restored = set.try_restore(B, &[])?.ok("luna restore")?;
+    let restored = set.try_restore(B, &[])?.ok("luna replica failover")?;
     ensure!(restored.err.contains("overlay.qcow2 is in the previous recovery point"), "{restored:?}");
     Ok(())
 }
@@ -78,29 +75,5 @@ fn mistakes_are_refused_or_reported() -> Result {
     sites.run(one_vm_cannot_take_the_directory_of_another)?;
     sites.run(what_the_other_site_would_lack_is_named)?;
     sites.run(working_copies_are_not_taken_for_deleted_images)?;
-    sites.finish()
-}
-
-#[test]
-#[ignore = "waits for several intervals: make test-release"]
-fn the_service_moves_to_the_host_of_the_vm() -> Result {
-    let sites = Sites::new("placement", 2)?;
-    let mut set = Set::new(&sites, "moving", &[("vm.raw", BLOCK)])?;
-    set.resize(A, "vm.raw", 16 << 20)?;
-    let distant = Service::start(&set, A, &receiver(""), &[])?;
-    distant.wait_for("recovery_point", 0)?;
-    set.hosts[A] = 1;
-    let near = Service::start(&set, A, &receiver(""), &[])?;
-    distant.wait_for("recovery_point", 3)?;
-    ensure!(near.events().is_empty(), "the service has moved without a reason");
-    let vm = File::options().write(true).open(set.image(A, "vm.raw"))?;
-    wait_until("the service moves", PATIENCE, || vm.write_all_at(&[1; BLOCK], 0).is_ok() && !near.events().is_empty())?;
-    let distant_rounds = distant.events().len();
-    wait_until("further rounds", PATIENCE, || vm.write_all_at(&[1; BLOCK], 0).is_ok() && near.events().len() > 4)?;
-    ensure!(distant.events().len() == distant_rounds, "the service has moved back: {:?}", distant.events());
-    near.stop()?;
-    distant.wait_for("recovery_point", distant_rounds)?;
-    distant.stop()?;
-    drop(vm);
     sites.finish()
 }

@@ -1,10 +1,10 @@
-//! `luna send`, `luna receive` and `luna restore` between two volumes with real mounts. The product has no hooks for these tests.
+//! `luna send`, `luna receive` and `luna replica` between two volumes with real mounts. The product has no hooks for these tests.
 //!
 //! In most files, the tests at the end run the cases above them on the same two volumes.
 
 // The fixtures.
 mod link;
-mod service;
+mod policy;
 mod set;
 mod sites;
 mod strace;
@@ -21,6 +21,7 @@ mod kills;
 mod mistakes;
 mod primary_site;
 mod random_rounds;
+mod releases;
 mod restore;
 mod retention;
 mod whole_vms;

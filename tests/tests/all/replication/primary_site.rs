@@ -1,7 +1,6 @@
 //! Only the primary site sends, and only to its own set: failover, failback, a site that returns, two senders and wrong targets.
 
 use super::link::{DATA, send_through};
-use super::service::Service;
 use super::set::Set;
 use super::sites::{A, B, BLOCK, FAILED, KIB, MAX_OVERHEAD_BYTES, MIB, NEEDS_DECISION};
 use super::sites::{Sites, expect_exit, last_json, luna, names_in, other, receiver, setup, string, text};
@@ -28,8 +27,6 @@ fn the_old_site_is_refused_and_the_failback_sends_only_changes(sites: &Sites) ->
     set.write(B, "db.raw", MIB, 128 * KIB)?;
 
     expect_refusal(&mut set, A, "stale")?;
-    let service = Service::start(&set, A, &receiver(""), &[])?;
-    ensure!(service.wait()? == Some(NEEDS_DECISION), "the old site's service does not ask for a decision");
     expect_exit(&set.try_restore(A, &["--replace"])?, NEEDS_DECISION, "--force")?;
     set.verify_images(A)?;
 
@@ -73,7 +70,7 @@ fn a_restore_during_a_transfer_does_not_wait_and_stops_the_sender(sites: &Sites)
     set.write(A, "vm.raw", 0, 2 * MIB)?;
     let transfer = send_through(&set, A, &[], |frame| {
         if frame.kind == DATA && frame.carries(MIB + MIB / 2) {
-            set.try_restore(B, &[])?.ok("luna restore")?;
+            set.try_restore(B, &[])?.ok("luna replica failover")?;
         }
         Ok(None)
     })?;
@@ -97,12 +94,6 @@ fn senders_on_two_hosts_take_turns(sites: &Sites) -> Result {
         senders.into_iter().try_for_each(|sender| sender.join().expect("the thread does not panic").map(drop))
     })?;
     set.verify(A)?;
-
-    let service = Service::start(&set, A, &receiver(""), &[])?;
-    service.wait_for("recovery_point", 0)?;
-    luna(&commands[0])?.ok("luna send beside a service")?;
-    service.wait_for("recovery_point", service.events().len())?;
-    service.stop()?;
     set.send(A)?;
     Ok(())
 }
@@ -155,7 +146,7 @@ fn a_source_volume_that_was_reverted_is_refused() -> Result {
     set.send(A)?;
     let image = set.image(A, "vm.raw");
     let send = set.send_args(A, &receiver(""), &[]);
-    let list = set.restore_args(B, &["--list"]);
+    let list = set.replica_args("list", B, &[]);
     copy_lun(&mut sites, &lun, &backup)?;
     fs::write(&image, "newer content")?;
     let newer = string(&last_json(&luna(&send)?.ok("luna send")?)?["recovery_point"])?;

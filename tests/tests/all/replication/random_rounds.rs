@@ -75,7 +75,7 @@ impl Run<'_> {
             return luna(&["snapshot", &image, "--name", "saved"])?.ok("luna snapshot").map(drop);
         };
         self.count("rollback");
-        luna(&["rollback", &image, "saved"])?.ok("luna rollback")?;
+        luna(&["rollback", &image, "saved", "--discard"])?.ok("luna rollback")?;
         self.set.images[site].insert(name.to_owned(), content);
         Ok(fs::remove_file(format!("{image}@saved"))?)
     }

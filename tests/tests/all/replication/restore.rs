@@ -1,4 +1,4 @@
-//! `luna restore`: which recovery point it takes, and what it does to the files that are in the way.
+//! A failover or a test: which recovery point it takes, and what it does to the files that are in the way.
 
 use super::set::Set;
 use super::sites::{A, B, BLOCK, FAILED, KIB, NEEDS_DECISION, Sites, expect_exit, names_in, setup, string, text};
@@ -21,14 +21,14 @@ fn an_earlier_recovery_point_is_tested_and_then_restored(sites: &Sites) -> Resul
     let mut set = Set::new(sites, "earlier", &IMAGES)?;
     fs::set_permissions(set.image(A, "db.raw"), Permissions::from_mode(0o4640))?;
     for _ in 0..3 {
-        set.age(B, Duration::from_secs(3600))?;
+        set.age(B, Duration::from_hours(1))?;
         set.write(A, "db.raw", 0, BLOCK)?;
         set.send(A)?;
     }
     let points = set.list(B)?;
     for (index, (at, point)) in [(&points[0].name, &points[0]), (&points[1].time, &points[1])].into_iter().enumerate() {
         let copies = set.path(B, &format!("test{index}"));
-        set.try_restore(B, &["--at", at, "--into", &text(&copies)])?.ok("luna restore --into")?;
+        set.try_replica("test", B, &["--at", at, "--into", &text(&copies)])?.ok("luna replica test")?;
         ensure!(fs::read(copies.join("db.raw"))? == *set.points[&point.name]["db.raw"], "--at {at} has not restored {point:?}");
         fs::write(copies.join("db.raw"), "a test writes to its copy")?;
     }

@@ -20,10 +20,9 @@ use std::{
 pub(super) type Images = BTreeMap<String, Arc<Vec<u8>>>;
 
 /// What a replica directory contains besides its recovery points.
-const PERMANENT_NAMES: [&str; 8] =
-    ["set.json", "status.json", ".part", ".lock", ".preferred.lock", ".service.lock", ".send.lock", ".receive.lock"];
+const PERMANENT_NAMES: [&str; 6] = ["set.json", "status.json", ".part", ".lock", ".send.lock", ".receive.lock"];
 
-/// A recovery point, as `luna restore --list` shows it.
+/// A recovery point, as `luna replica list` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Point {
     pub(super) name: String,
@@ -212,7 +211,7 @@ impl<'a> Set<'a> {
         if !fs::exists(self.replica_dir(site).join("set.json"))? {
             return Ok(Vec::new());
         }
-        let listing: Value = serde_json::from_str(&self.try_restore(site, &["--list"])?.ok("luna restore --list")?.out)?;
+        let listing: Value = serde_json::from_str(&self.try_replica("list", site, &[])?.ok("luna replica list")?.out)?;
         let parse = |point: &Value| -> Result<Point> {
             let images = point["images"].as_array().context("no images")?.iter().map(|image| string(&image["name"]));
             Ok(Point { name: string(&point["name"])?, time: string(&point["time"])?, images: images.collect::<Result<_>>()? })
@@ -271,21 +270,27 @@ impl<'a> Set<'a> {
         expect_equal(&found, &self.images[site]).with_context(|| format!("the images on site {site}"))
     }
 
-    pub(super) fn restore_args(&self, site: usize, options: &[&str]) -> Vec<String> {
-        ["restore", &text(self.replica_dir(site)), "--json"].iter().chain(options).map(text).collect()
+    /// The arguments of `luna` that run a subcommand of `luna replica` on this set.
+    pub(super) fn replica_args(&self, subcommand: &str, site: usize, options: &[&str]) -> Vec<String> {
+        ["replica", subcommand, &text(self.replica_dir(site)), "--json"].iter().chain(options).map(text).collect()
     }
 
+    pub(super) fn try_replica(&self, subcommand: &str, site: usize, options: &[&str]) -> Result<Output> {
+        luna(&self.replica_args(subcommand, site, options))
+    }
+
+    /// Runs `luna replica failover`, which may fail.
     pub(super) fn try_restore(&self, site: usize, options: &[&str]) -> Result<Output> {
-        luna(&self.restore_args(site, options))
+        self.try_replica("failover", site, options)
     }
 
-    /// Runs `luna restore`, and checks that the images have the content of the recovery point that it names. Returns its report.
+    /// Fails over, and checks that the images have the content of the recovery point that it names. Returns its report.
     pub(super) fn restore(&mut self, site: usize, options: &[&str]) -> Result<Value> {
         self.expect_restored(site, self.try_restore(site, options)?)
     }
 
     pub(super) fn expect_restored(&mut self, site: usize, output: Output) -> Result<Value> {
-        let report: Value = serde_json::from_str(&output.ok("luna restore")?.out)?;
+        let report: Value = serde_json::from_str(&output.ok("luna replica failover")?.out)?;
         let restored = self.points.get(&string(&report["recovery_point"])?).with_context(|| format!("unknown recovery point: {report}"))?;
         self.images[site].extend(restored.clone());
         self.verify_images(site)?;

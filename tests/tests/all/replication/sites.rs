@@ -12,7 +12,7 @@ pub(super) const BLOCK: usize = 4 * KIB;
 /// More than the frames of a round without any data take on the link.
 pub(super) const MAX_OVERHEAD_BYTES: usize = 8 * KIB;
 /// How long a test waits for something that must happen.
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const PATIENCE: Duration = Duration::from_mins(2);
 
 /// The exit status of a failure that a retry may cure.
 pub(super) const FAILED: i32 = 1;

@@ -15,25 +15,25 @@ fn linked_clones_are_restored_with_their_template(sites: &Sites) -> Result {
     fs::set_permissions(clone.image_dir(A), Permissions::from_mode(0o700))?;
     expect_exit(&luna(&clone.send_args(A, &receiver(""), &[]))?, 0, "vms/9000/base.raw")?;
     clone.expect_health("incomplete")?;
-    let restore_all = |options: &[&str]| luna(&[&["restore", &text(clone.path(B, "replica")), "--all"], options].concat());
+    let on_all = |subcommand: &str, options: &[&str]| luna(&[&["replica", subcommand, &text(clone.path(B, "replica"))], options].concat());
     let copies = text(clone.path(B, "test"));
-    expect_exit(&restore_all(&["--into", &copies])?, FAILED, "base.raw")?;
+    expect_exit(&on_all("test", &["--into", &copies])?, FAILED, "base.raw")?;
 
     template.send(A)?;
     clone.expect_health("ok")?;
-    restore_all(&["--into", &copies])?.ok("luna restore --all --into")?;
+    on_all("test", &["--into", &copies])?.ok("luna replica test")?;
     tool("qemu-img", &["compare", &overlay, &format!("{copies}/vms/101/vm.qcow2")])?;
-    clone.try_restore(B, &[])?.ok("luna restore")?;
+    clone.try_restore(B, &[])?.ok("luna replica failover")?;
     tool("qemu-img", &["compare", &overlay, &text(clone.image(B, "vm.qcow2"))])?;
     ensure!(clone.image_dir(B).metadata()?.permissions().mode() & 0o777 == 0o700, "a private directory has become public");
-    expect_exit(&template.try_restore(B, &["--into", &text(clone.image_dir(B))])?, NEEDS_DECISION, "not a test copy")?;
+    expect_exit(&template.try_replica("test", B, &["--into", &text(clone.image_dir(B))])?, NEEDS_DECISION, "not a test copy")?;
     template.send(A)?;
 
     fs::write(clone.image(B, "vm.qcow2"), "other content")?;
-    expect_exit(&restore_all(&["--at", "2100-01-01"])?, FAILED, "1 of 2 sets")?;
+    expect_exit(&on_all("failover", &["--at", "2100-01-01"])?, FAILED, "1 of 2 sets")?;
     expect_exit(&template.try_send(A, &[])?, NEEDS_DECISION, "stale")?;
     luna(&clone.send_args(B, &receiver(""), &[]))?.ok("luna send")?;
-    expect_exit(&restore_all(&["--replace", "--force"])?, NEEDS_DECISION, "already the primary site")
+    expect_exit(&on_all("failover", &["--replace", "--force"])?, NEEDS_DECISION, "already the primary site")
 }
 
 fn another_file_at_the_path_of_a_template_does_not_count(sites: &Sites) -> Result {
@@ -46,8 +46,8 @@ fn another_file_at_the_path_of_a_template_does_not_count(sites: &Sites) -> Resul
         luna(&clone.send_args(A, &receiver(""), &[]))?.ok("luna send")?;
         clone.expect_health(health)?;
     }
-    let restore_all = ["restore", &text(clone.path(B, "replica/102")), "--all", "--into", &text(clone.path(B, "test-102"))];
-    expect_exit(&luna(&restore_all)?, FAILED, "another file at that path")?;
+    let test_copies = ["replica", "test", &text(clone.path(B, "replica")), "102", "--into", &text(clone.path(B, "test-102"))];
+    expect_exit(&luna(&test_copies)?, FAILED, "another file at that path")?;
     template.send(A)?;
     clone.expect_health_at(B, "incomplete")
 }
@@ -57,7 +57,7 @@ fn a_test_copy_that_would_write_to_the_original_is_an_error(sites: &Sites) -> Re
     let data_file = format!("data_file={}", text(set.image(A, "data.raw")));
     tool("qemu-img", &["create", "-f", "qcow2", "-o", &data_file, &text(set.image(A, "vm.qcow2")), "1M"])?;
     luna(&set.send_args(A, &receiver(""), &[]))?.ok("luna send")?;
-    expect_exit(&set.try_restore(A, &["--into", &text(set.path(A, "test"))])?, FAILED, "it would write to")
+    expect_exit(&set.try_replica("test", A, &["--into", &text(set.path(A, "test"))])?, FAILED, "it would write to")
 }
 
 fn the_files_are_those_at_the_instant_of_the_snapshots(sites: &Sites) -> Result {
@@ -67,7 +67,7 @@ fn the_files_are_those_at_the_instant_of_the_snapshots(sites: &Sites) -> Result 
     luna(&set.send_args(A, &via, &[]))?.ok("luna send")?;
     ensure!(set.list(B)?[0].images == ["late.raw", "vm.raw"], "{:?}", set.list(B)?);
     symlink("../elsewhere.raw", set.image(A, "link.raw"))?;
-    luna(&set.send_args(A, &via, &[]))?.ok("luna send")?;
+    expect_exit(&luna(&set.send_args(A, &via, &[]))?, FAILED, "lacks files that the VM needs")?;
     set.expect_health("incomplete")?;
     expect_exit(&set.try_restore(B, &[])?, FAILED, "link.raw")?;
     expect_exit(&luna(&set.send_args(A, &receiver("--unknown"), &[]))?, FAILED, "unexpected argument")
@@ -83,7 +83,7 @@ fn a_vm_must_not_run_at_the_site_that_has_handed_over(sites: &Sites) -> Result {
     drop(vm);
     send(A, &["--final"])?.ok("luna send --final")?;
     expect_exit(&send(A, &[])?, NEEDS_DECISION, "stale")?;
-    set.try_restore(B, &[])?.ok("luna restore")?;
+    set.try_restore(B, &[])?.ok("luna replica failover")?;
     fs::remove_file(set.image(B, "old.conf"))?;
     send(B, &[])?.ok("luna send")?;
 
@@ -118,8 +118,8 @@ fn a_clone_is_never_put_on_another_version_of_its_template() -> Result {
     let clone = Set::new(&sites, "101", &[])?;
     tool("qemu-img", &["create", "-f", "qcow2", "-F", "raw", "-b", "../9000/base.raw", &text(clone.image(A, "vm.qcow2"))])?;
     luna(&clone.send_args(A, &receiver(""), &[]))?.ok("luna send")?;
-    let restore_all = ["restore", &text(clone.path(B, "replica")), "--all", "--into", &text(clone.path(B, "test"))];
-    expect_exit(&luna(&restore_all)?, FAILED, "only other versions")?;
+    let test_copies = ["replica", "test", &text(clone.path(B, "replica")), "--into", &text(clone.path(B, "test"))];
+    expect_exit(&luna(&test_copies)?, FAILED, "only other versions")?;
     clone.expect_health("incomplete")?;
     template.send(A)?;
     clone.expect_health("ok")?;
@@ -128,7 +128,7 @@ fn a_clone_is_never_put_on_another_version_of_its_template() -> Result {
     template.create(A, "base.raw", MIB)?;
     template.send(A)?;
     clone.expect_health("incomplete")?;
-    clone.try_restore(B, &[])?.ok("luna restore")?;
+    clone.try_restore(B, &[])?.ok("luna replica failover")?;
     ensure!(fs::read(template.image(B, "base.raw"))? == original, "the clone has got a later version of its template");
     sites.finish()
 }
@@ -144,10 +144,10 @@ fn a_test_copy_does_not_accept_another_file_at_an_absolute_backing_path() -> Res
         tool("qemu-img", &["create", "-f", "qcow2", "-F", "raw", "-b", base, &text(clone.image(A, overlay))])?;
     }
     luna(&clone.send_args(A, &receiver(""), &[]))?.ok("luna send")?;
-    let restore_flat = || clone.try_restore(B, &["--into", &text(clone.path(B, "flat"))]);
-    let restore_tree = || clone.try_restore(B, &["--all", "--into", &text(clone.path(B, "tree"))]);
-    restore_flat()?.ok("luna restore --into")?;
-    restore_tree()?.ok("luna restore --all --into")?;
+    let restore_flat = || clone.try_replica("test", B, &["--into", &text(clone.path(B, "flat"))]);
+    let restore_tree = || luna(&["replica", "test", &text(clone.path(B, "replica")), "101", "--into", &text(clone.path(B, "tree"))]);
+    restore_flat()?.ok("luna replica test")?;
+    restore_tree()?.ok("luna replica test")?;
     for base in &bases {
         fs::write(base, vec![7; MIB])?;
         let reason = format!("{base}, which differs");

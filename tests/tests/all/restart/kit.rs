@@ -78,7 +78,7 @@ pub(crate) struct HeldRestart {
 
 impl HeldRestart {
     pub(crate) fn begin(cluster: &Cluster) -> Result<Self> {
-        let body = r#": >held; while [ -e held ]; do printf '["Alive",[]]' >&0 || exit; sleep 0.05; done; exec "$luna" "$@""#;
+        let body = r#": >held; while [ -e held ]; do printf '["Progress",[]]' >&0 || exit; sleep 0.05; done; exec "$luna" "$@""#;
         let program = successor(cluster, body)?;
         let dir = cluster.hosts[0].dir.clone();
         let command = std::thread::spawn(move || restart_when_healthy(&dir, &program));

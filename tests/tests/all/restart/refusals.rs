@@ -1,15 +1,14 @@
 //! A restart that cannot be safe or quick is refused, and the old daemon continues.
 
 use super::kit::{Image, LIMIT, expect_failure, restart, restart_with, script, signal, try_restart, two_hosts};
+use crate::full_target::full_cluster;
 use anyhow::{Context, ensure};
 use luna_tests::io::direct;
 use luna_tests::posix::{Mode, file_lock, file_lock_wait};
-use luna_tests::{Cluster, Result, Setup, luna_bin, wait_until};
+use luna_tests::{Cluster, Result, luna_bin, wait_until};
 use rustix::process::Signal;
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixStream;
+use std::io::Write;
 use std::path::Path;
 
 fn expect_same_daemon(cluster: &Cluster) -> Result {
@@ -18,11 +17,9 @@ fn expect_same_daemon(cluster: &Cluster) -> Result {
 }
 
 #[test]
-fn an_unsuitable_program_or_feature_level_is_refused() -> Result {
-    let cluster = Cluster::with("rs-program", Setup { is_compatible: true, ..two_hosts() })?;
+fn an_unsuitable_program_is_refused() -> Result {
+    let cluster = Cluster::with("rs-program", two_hosts())?;
     let mut image = Image::create(&cluster)?;
-    expect_failure(&restart_with(&cluster, &luna_bin())?, "level=7")?;
-    cluster.luna(&["tune", &cluster.hosts[0].dir.to_string_lossy(), "level=7"])?.ok("tune")?;
     expect_failure(&restart_with(&cluster, Path::new("/bin/true"))?, "not a version of Luna")?;
     expect_failure(&restart_with(&cluster, &cluster.path(0, "image"))?, "on the volume itself")?;
     for (key, message) in [("state_version", "cannot read the state"), ("feature_level", "feature level"), ("wire_version", "protocol")] {
@@ -38,23 +35,19 @@ fn an_unsuitable_program_or_feature_level_is_refused() -> Result {
 
 #[test]
 fn a_request_that_does_not_finish_ends_the_pause() -> Result {
-    let cluster = Cluster::with("rs-drain", two_hosts())?;
-    let mut image = Image::create(&cluster)?;
-    // As during an online check on the other host, changes of metadata wait.
-    let device = cluster.hosts[1].dir.metadata()?.dev();
-    let socket = luna_control::names::socket_path(&format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device)));
-    let mut pause = UnixStream::connect(socket)?;
-    writeln!(pause, "{}", luna_control::Command::PauseMetadata { ms: 30_000 })?;
-    ensure!(BufReader::new(&pause).lines().next().context("no reply")??.contains("frozen"));
-    let path = cluster.path(0, "directory");
-    let mkdir = std::thread::spawn(|| fs::create_dir(path));
-    wait_until("mkdir waits", LIMIT, || cluster.ask_status(0).is_ok_and(|status| status.json["locks"]["waiting"].as_u64() > Some(0)))?;
-    expect_failure(&restart_with(&cluster, &luna_bin())?, "a request of an application did not finish")?;
-    drop(pause);
-    mkdir.join().expect("no panic")?;
+    let (disk, cluster) = full_cluster("rs-drain", "")?;
+    // The other host cannot release the lock of this file until the LUN has space for the appended data.
+    let mut appended = fs::File::options().append(true).open(cluster.path(1, "new1"))?;
+    appended.write_all(&[1; 1 << 20])?;
+    let path = cluster.path(0, "new1");
+    let stat = std::thread::spawn(|| fs::metadata(path));
+    wait_until("stat waits", LIMIT, || cluster.ask_status(0).is_ok_and(|status| status.json["locks"]["waiting"].as_u64() > Some(0)))?;
+    let refusal = restart_with(&cluster, &luna_bin());
+    fs::remove_file(disk.path().join("filler"))?;
+    expect_failure(&refusal?, "a request of an application did not finish")?;
+    ensure!(stat.join().expect("no panic")?.len() == 9 << 20);
     expect_same_daemon(&cluster)?;
-    image.check(&cluster)?;
-    drop(image);
+    drop(appended);
     cluster.finish()
 }
 

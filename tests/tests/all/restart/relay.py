@@ -14,7 +14,7 @@ successor = subprocess.Popen(sys.argv[2:], stdin=theirs.fileno())
 deadline = time.monotonic() + float(sys.argv[1])
 while select.select([ours], [], [], max(0, deadline - time.monotonic()))[0]:
     message = ours.recv(1 << 16)
-    if b"Alive" not in message and b"Needs" not in message:
+    if b"Needs" not in message:
         break
     supervisor.send(message)
 successor.kill()

@@ -2,7 +2,7 @@
 
 use super::guests::run_under_qemu;
 use super::kit::{Image, LIMIT, ROLLED_BACK, expect_failure, restart, restart_with, script, successor, two_hosts};
-use crate::upgrade::{create_volume_with, previous_release, release_0_4};
+use crate::upgrade::{create_volume_with, previous_release};
 use anyhow::ensure;
 use luna_tests::{Cluster, Result, Setup, copied_machine::tree, luna_bin, wait_until};
 use std::{fs, path::Path, time::Duration};
@@ -13,17 +13,8 @@ fn expect_program(pid: i32, program: &Path) -> Result {
     Ok(())
 }
 
-/// Which release supervises the daemon after a restart.
-#[derive(Clone, Copy)]
-enum Supervisor {
-    /// The supervisor replaces itself with the program of the new daemon.
-    FollowsDaemon,
-    /// Release 0.4.0 neither hands over the supervision nor takes it over.
-    Stays,
-}
-
 /// Both hosts mount with `first`, which therefore provides the first supervisor. Each release also has to resume after a rollback.
-fn alternate_under_qemu(previous: &Path, first: &Path, second: &Path, supervisor: Supervisor) -> Result {
+fn alternate_under_qemu(previous: &Path, first: &Path, second: &Path) -> Result {
     let mut cluster = Cluster::without_volume("rs-releases", Setup { time_limit: Duration::from_secs(400), ..two_hosts() })?;
     create_volume_with(previous, &mut cluster, 2)?;
     for host in 0..2 {
@@ -35,31 +26,19 @@ fn alternate_under_qemu(previous: &Path, first: &Path, second: &Path, supervisor
         if round >= 2 {
             expect_failure(&restart_with(cluster, &successor(cluster, "exit 3")?)?, ROLLED_BACK)?;
         }
-        let supervising = match supervisor {
-            Supervisor::FollowsDaemon => program,
-            Supervisor::Stays => first,
-        };
-        expect_program(cluster.recorded_pid(0)?, supervising)?;
+        expect_program(cluster.recorded_pid(0)?, program)?;
         expect_program(cluster.daemon_pid(0)?, program)
     })
 }
 
 #[test]
 fn qemu_survives_upgrades_and_downgrades_under_the_previous_supervisor() -> Result {
-    previous_release().map_or(Ok(()), |previous| alternate_under_qemu(&previous, &previous, &luna_bin(), Supervisor::FollowsDaemon))
+    previous_release().map_or(Ok(()), |previous| alternate_under_qemu(&previous, &previous, &luna_bin()))
 }
 
 #[test]
 fn qemu_survives_downgrades_and_upgrades_under_the_current_supervisor() -> Result {
-    previous_release().map_or(Ok(()), |previous| alternate_under_qemu(&previous, &luna_bin(), &previous, Supervisor::FollowsDaemon))
-}
-
-#[test]
-#[ignore = "needs a build of release 0.4.0: make test-release"]
-fn qemu_survives_restarts_between_this_release_and_0_4() -> Result {
-    let Some(earlier) = release_0_4() else { return Ok(()) };
-    alternate_under_qemu(&earlier, &earlier, &luna_bin(), Supervisor::Stays)?;
-    alternate_under_qemu(&earlier, &luna_bin(), &earlier, Supervisor::Stays)
+    previous_release().map_or(Ok(()), |previous| alternate_under_qemu(&previous, &luna_bin(), &previous))
 }
 
 #[test]

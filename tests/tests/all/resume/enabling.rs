@@ -4,10 +4,12 @@ use super::kit::{Application, crash, expect_end, mount_again, output_of, parent_
 use crate::on_evict::has_runner;
 use crate::restart::kit::{Image, LIMIT, restart_with, script, two_hosts};
 use crate::restart::options::add;
-use crate::upgrade::{previous_release, release_0_4};
+use crate::upgrade::previous_release;
 use anyhow::ensure;
-use luna_client::processes::{is_alive, open_files};
-use luna_tests::{Cluster, Result, Setup, luna_bin, tool, wait_until};
+use luna_client::processes::open_files;
+use luna_control::status::Settings;
+use luna_format::cluster::FENCE_WATCHDOG;
+use luna_tests::{Cluster, Result, connect_to, luna_bin, tool, wait_until};
 use rustix::process::Signal;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,7 +32,7 @@ fn turn_on(cluster: &Cluster) -> Result {
     let restarted = wait_until("the restart", LIMIT, || {
         let output =
             cluster.luna(&["restart", &cluster.hosts[0].dir.to_string_lossy(), "-o", "resume"]).and_then(|output| output.ok("restart"));
-        refusal = output.err().map(|error| error.to_string()).unwrap_or_default();
+        refusal = output.err().map_or_default(|error| error.to_string());
         !refusal.contains("keeps running")
     });
     ensure!(restarted.is_ok() && refusal.is_empty(), "{refusal}");
@@ -55,10 +57,14 @@ fn earlier_files_survive(cluster: &Cluster, enable: impl FnOnce() -> Result) -> 
 
 #[test]
 fn a_host_has_no_mirror_until_it_can_resume() -> Result {
-    let cluster = resuming("re-late", Setup { is_compatible: true, ..two_hosts() }, &[])?;
+    let cluster = Cluster::with("re-late", two_hosts())?;
+    // Only the mount of a host with a watchdog stores this setting.
+    let set_watchdog = luna_control::Command::Set { key: "fence".into(), value: FENCE_WATCHDOG };
+    luna_control::ask::<Settings>(connect_to(&cluster.hosts[0].dir, LIMIT)?, &set_watchdog)?;
+    mount_again(&cluster, "resume", &[])?;
     ensure!(!has_mirror(&cluster)?);
     earlier_files_survive(&cluster, || {
-        cluster.luna(&["tune", &cluster.hosts[0].dir.to_string_lossy(), "level=9"])?.ok("tune")?;
+        cluster.luna(&["tune", &cluster.hosts[0].dir.to_string_lossy(), "fence=exact"])?.ok("tune")?;
         wait_until("the host is ready", LIMIT, || state(&cluster).is_ok_and(|state| state.obstacle.is_none()))
     })?;
     ensure!(has_mirror(&cluster)?);
@@ -111,17 +117,6 @@ fn auto_outlasts_a_downgrade(cluster: &Cluster, earlier: &Path) -> Result {
     Ok(())
 }
 
-/// Release 0.4.0 does not know `resume=auto`.
-#[test]
-#[ignore = "needs a build of release 0.4.0: make test-release"]
-fn auto_outlasts_a_downgrade_to_0_4() -> Result {
-    let Some(earlier) = release_0_4() else { return Ok(()) };
-    let cluster = Cluster::with("re-auto-old", two_hosts())?;
-    mount_again(&cluster, "resume=auto", &[])?;
-    auto_outlasts_a_downgrade(&cluster, &earlier)?;
-    cluster.finish()
-}
-
 #[test]
 fn a_restart_turns_it_on_and_replaces_the_supervisor() -> Result {
     let cluster = Cluster::with("re-enable", two_hosts())?;
@@ -164,25 +159,6 @@ fn a_mount_of_the_previous_release_gets_a_new_supervisor() -> Result {
 
     upgrade_in_place("resume")?;
     cluster.signal(0, Signal::KILL)?;
-    expect_end(&cluster, "2 times within ten minutes")?;
-    cluster.mount(0)?;
-    cluster.finish()
-}
-
-/// A supervisor of release 0.4.0 cannot replace itself, so it stays above the new one.
-#[test]
-#[ignore = "needs a build of release 0.4.0: make test-release"]
-fn a_mount_of_0_4_gets_a_second_supervisor() -> Result {
-    let Some(program) = release_0_4() else { return Ok(()) };
-    let cluster = Cluster::with("re-nested", two_hosts())?;
-    cluster.umount(0)?;
-    let earlier = supersede(&cluster, &program, "defaults")?;
-    cluster.umount(0)?;
-    wait_until("the earlier supervisor exits with the unmount", LIMIT, || !is_alive(earlier))?;
-
-    let earlier = supersede(&cluster, &program, "resume")?;
-    cluster.signal(0, Signal::KILL)?;
-    wait_until("the earlier supervisor does not overrule the new one", LIMIT, || !is_alive(earlier))?;
     expect_end(&cluster, "2 times within ten minutes")?;
     cluster.mount(0)?;
     cluster.finish()

@@ -77,7 +77,7 @@ pub(super) fn expect_end(cluster: &Cluster, reason: &str) -> Result {
 
 /// What `luna COMMAND DIR` prints for host 0.
 pub(super) fn output_of(cluster: &Cluster, command: &str) -> String {
-    cluster.luna(&[command, &cluster.hosts[0].dir.to_string_lossy()]).map(|output| output.out).unwrap_or_default()
+    cluster.luna(&[command, &cluster.hosts[0].dir.to_string_lossy()]).map_or_default(|output| output.out)
 }
 
 /// Runs each line of its input, and prints the errno.

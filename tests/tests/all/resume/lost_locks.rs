@@ -1,8 +1,8 @@
 //! Applications rely on more than the content of one file: on their locks, and on all their images together.
 
 use super::kit::{Application, UNLIMITED, crash, hold_gap, output_of, resuming, survive, wait_for_recovery};
-use crate::restart::kit::{LIMIT, expect_failure, restart, restart_with, two_hosts};
-use crate::upgrade::{previous_release, release_0_4};
+use crate::restart::kit::{LIMIT, restart, restart_with, two_hosts};
+use crate::upgrade::previous_release;
 use anyhow::ensure;
 use libc::EIO;
 use luna_client::held_locks::{self, HeldLock};
@@ -67,20 +67,6 @@ fn a_process_fails_with_its_lock_until_it_closes_that_file() -> Result {
     cluster.finish()
 }
 
-/// Release 0.4.0 would let the process go on.
-#[test]
-#[ignore = "needs a build of release 0.4.0: make test-release"]
-fn a_downgrade_to_0_4_is_refused_while_a_process_has_lost_its_lock() -> Result {
-    let Some(earlier) = release_0_4() else { return Ok(()) };
-    let cluster = resuming("re-lock-old", two_hosts(), &[])?;
-    let mut holder = Application::python(&cluster, 0, LOCK)?;
-    drop(rival_in_gap(&cluster, LOCK)?);
-    expect_failure(&restart_with(&cluster, &earlier)?, "keeps running")?;
-    holder.expect(WORK, EIO)?;
-    drop(holder);
-    cluster.finish()
-}
-
 #[test]
 fn a_script_fails_although_another_process_took_its_shared_lock() -> Result {
     let cluster = resuming("re-script", two_hosts(), &[])?;
@@ -103,7 +89,7 @@ fn the_tools_notice_that_their_lock_is_lost() -> Result {
     crash(&cluster)?;
     held_locks::require_all()?;
     drop(rival_in_gap(&cluster, LOCK)?);
-    ensure!(held_locks::require_all().is_err() && held_locks::sleep(LIMIT).is_err());
+    ensure!(held_locks::require_all().is_err());
     drop(lock);
     held_locks::require_all()?;
     cluster.finish()

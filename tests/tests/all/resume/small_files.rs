@@ -2,7 +2,7 @@
 
 use super::kit::{UNLIMITED, crash, hold_gap, mount_again, resuming, survive, wait_for_recovery};
 use crate::restart::kit::{restart_with, two_hosts};
-use crate::upgrade::{previous_release, release_0_4};
+use crate::upgrade::previous_release;
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Result, run_in};
 use rustix::fs::{XattrFlags, fsetxattr, getxattr};
@@ -45,8 +45,9 @@ fn count_records(cluster: &Cluster, work: impl FnOnce() -> Result) -> Result<u64
     Ok(records()? - before)
 }
 
+/// One is for the name, and one for close(2).
 #[test]
-fn unpacking_needs_about_one_journal_record_per_file() -> Result {
+fn unpacking_needs_about_two_journal_records_per_file() -> Result {
     let cluster = resuming("re-unpack", two_hosts(), &[])?;
     let files = || (0..100).map(|number| (format!("tree/{number}"), 100 + number * 150));
     fs::create_dir(cluster.dir.join("tree"))?;
@@ -54,7 +55,7 @@ fn unpacking_needs_about_one_journal_record_per_file() -> Result {
     run_in(&cluster.dir, "tar", &["cf", "tree.tar", "tree"])?;
     let unpack = || run_in(&cluster.dir, "tar", &["xf", "tree.tar", "-C", &cluster.hosts[0].dir.to_string_lossy()]).map(drop);
     let records = count_records(&cluster, unpack)?;
-    ensure!(records <= 150, "{records} journal records");
+    ensure!(records <= 250, "{records} journal records");
     ensure!(crash(&cluster)?.lost_files.is_empty());
     files().try_for_each(|(name, size)| check(&cluster.path(1, &name), size))?;
     cluster.finish()
@@ -151,11 +152,4 @@ fn downgrade_after_buffered_changes(earlier: &Path) -> Result {
 #[test]
 fn a_downgrade_works_right_after_appends_and_changes_of_attributes() -> Result {
     previous_release().map_or(Ok(()), |previous| downgrade_after_buffered_changes(&previous))
-}
-
-/// Release 0.4.0 cannot read a ring that has such changes.
-#[test]
-#[ignore = "needs a build of release 0.4.0: make test-release"]
-fn a_downgrade_to_0_4_works_right_after_appends_and_changes_of_attributes() -> Result {
-    release_0_4().map_or(Ok(()), |earlier| downgrade_after_buffered_changes(&earlier))
 }

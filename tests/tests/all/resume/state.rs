@@ -2,7 +2,7 @@
 
 use super::kit::{UNLIMITED, crash, hold_gap, output_of, resuming, survive, wait_for_recovery};
 use crate::restart::kit::{HeldRestart, Image, LIMIT, expect_failure, log_of, restart, restart_with, two_hosts};
-use crate::upgrade::{previous_release, release_0_4};
+use crate::upgrade::previous_release;
 use anyhow::ensure;
 use luna_tests::io::direct;
 use luna_tests::posix::{Mode, file_lock};
@@ -143,13 +143,6 @@ fn crash_between_restarts(earlier: &Path) -> Result {
 #[test]
 fn open_files_survive_crashes_between_upgrades_and_downgrades() -> Result {
     previous_release().map_or(Ok(()), |previous| crash_between_restarts(&previous))
-}
-
-/// Release 0.4.0 does not know all kinds of entries in the mirror.
-#[test]
-#[ignore = "needs a build of release 0.4.0: make test-release"]
-fn open_files_survive_crashes_between_this_release_and_0_4() -> Result {
-    release_0_4().map_or(Ok(()), |earlier| crash_between_restarts(&earlier))
 }
 
 #[test]

@@ -113,7 +113,7 @@ fn check_descriptors(mount: &MountPoint, lun: &str) -> Result {
         if target == lun {
             opens += 1;
             ensure!(entry.path().symlink_metadata()?.mode() & 0o200 == 0, "{lun} is open for writing");
-        } else if let Some(inode) = target.strip_prefix("socket:[").and_then(|rest| rest.strip_suffix(']')) {
+        } else if let Some(inode) = target.strip_circumfix("socket:[", ']') {
             ensure!(!network.lines().any(|line| line.split_whitespace().nth(9) == Some(inode)), "the daemon has a TCP socket");
         }
     }

@@ -3,7 +3,7 @@
 use super::kit::{LUN_BYTES, MountPoint, checksum, copy, ensure_refused, luna, small, snapshot, text, while_stopped};
 use anyhow::{Context, ensure};
 use luna_format::{Block, superblock};
-use luna_tests::{Cluster, Kind, Result, Server, io, tool, wait_until};
+use luna_tests::{Cluster, Kind, Result, Server, io, tool, wait_until, wreck};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -73,7 +73,7 @@ fn a_damaged_journal_or_an_interrupted_repair_is_explained() -> Result {
     let mount = MountPoint::new(&cluster.dir)?;
     for code in ["J01", "J02", "J03"] {
         let lun = snapshot(&cluster, "damaged.img")?;
-        luna(&["wreck", &lun, code, "--yes"])?.ok("luna wreck")?;
+        wreck(&lun, code)?;
         let before = checksum(&lun)?;
         ensure_refused(&mount.try_mount(&lun, "standalone")?, &["a journal is damaged", code, "writable copy", "luna fsck -y"])?;
         ensure!(checksum(&lun)? == before, "the refused mount has written");
@@ -136,7 +136,7 @@ fn luns_that_were_captured_one_after_the_other_get_a_warning() -> Result {
     };
     let wait_for_beats = |count| {
         let until = counter()? + count;
-        wait_until("more heartbeats", Duration::from_secs(60), || counter().is_ok_and(|now| now >= until))
+        wait_until("more heartbeats", Duration::from_mins(1), || counter().is_ok_and(|now| now >= until))
     };
     wait_for_beats(1)?;
     let copy1 = while_stopped(&[second.pid()], || copy(&second_file, cluster.dir.join("copy1")))?;

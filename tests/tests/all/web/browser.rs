@@ -69,7 +69,7 @@ impl Browser {
     }
 
     pub(super) fn open(&self, dashboard: &Dashboard, view: &str) -> Result {
-        self.command("url", json!({ "url": format!("{}{view}", dashboard.url) })).map(drop)
+        self.command("url", json!({ "url": dashboard.link(view) })).map(drop)
     }
 
     pub(super) fn evaluate(&self, expression: &str) -> Result<Value> {

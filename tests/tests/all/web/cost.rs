@@ -49,13 +49,7 @@ fn the_cost_of_five_browsers() -> Result {
     dashboard.json_when("images", |images| images["images"]["total"] == 10_001)?;
     println!("10,000 images of another host: first scan {:.1?}", started.elapsed());
     for view in VIEWS {
-        let timing = curl(&[
-            "--output",
-            "/dev/null",
-            "--write-out",
-            "%{time_total} s, %{size_download} bytes",
-            &format!("{}{view}", dashboard.url),
-        ])?;
+        let timing = curl(&["--output", "/dev/null", "--write-out", "%{time_total} s, %{size_download} bytes", &dashboard.link(view)])?;
         println!("{view}: {timing}");
     }
     let status = fs::read_to_string(format!("/proc/{}/status", dashboard.process.0.id()))?;
@@ -74,7 +68,7 @@ fn create_vms(cluster: &Cluster, numbers: std::ops::Range<u32>) -> Result {
 /// Starting curl would cost more than the request.
 fn fetch(dashboard: &Dashboard, view: &str) -> Result {
     let mut stream = TcpStream::connect(dashboard.url.trim_start_matches("http://").trim_end_matches('/'))?;
-    write!(stream, "GET /{view} HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
+    write!(stream, "GET /{view} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\n\r\n", dashboard.token)?;
     anyhow::ensure!(io::read_to_string(stream)?.starts_with("HTTP/1.1 200"), "{view} was refused");
     Ok(())
 }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 /// Makes the time until a change is shown independent of how long a scan takes on a busy machine.
 pub(super) const QUICK_SCANS: &[&str] = &["--scan-pause", "2s"];
-pub(super) const PATIENCE: Duration = Duration::from_secs(240);
+pub(super) const PATIENCE: Duration = Duration::from_mins(4);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(400);
 pub(super) const IMAGE_BYTES: u64 = 32 << 20;
 
@@ -33,12 +33,20 @@ pub(super) struct Process(pub(super) Child);
 impl Process {
     /// Returns when it has printed `marker`, with the rest of that line.
     pub(super) fn start(command: &mut Command, marker: &str) -> Result<(Self, String)> {
+        Self::start_with(command, [marker]).map(|(process, [rest])| (process, rest))
+    }
+
+    /// Like [`Self::start`], for several markers in successive lines.
+    fn start_with<const N: usize>(command: &mut Command, markers: [&str; N]) -> Result<(Self, [String; N])> {
         let mut process = Self(command.stdout(Stdio::piped()).spawn()?);
         let mut lines = BufReader::new(process.0.stdout.take().context("a pipe")?).lines().map_while(|line| line.ok());
-        let rest =
-            lines.find_map(|line| Some(line.split_once(marker)?.1.to_owned())).with_context(|| format!("{command:?} did not start"))?;
+        let mut rests = [const { String::new() }; N];
+        for (rest, marker) in rests.iter_mut().zip(markers) {
+            *rest =
+                lines.find_map(|line| Some(line.split_once(marker)?.1.to_owned())).with_context(|| format!("{command:?} did not start"))?;
+        }
         std::thread::spawn(move || lines.count());
-        Ok((process, rest))
+        Ok((process, rests))
     }
 }
 
@@ -52,22 +60,35 @@ impl Drop for Process {
 pub(crate) struct Dashboard {
     pub(super) process: Process,
     pub(super) url: String,
+    pub(super) token: String,
 }
 
 impl Dashboard {
     /// Starts it on the first host, from a working directory on the volume.
-    pub(super) fn start(cluster: &Cluster, options: &[&str]) -> Result<Self> {
-        Self::run(Command::new(luna_bin()).current_dir(&cluster.hosts[0].dir).args(["web", ".", "--listen", "127.0.0.1:0"]).args(options))
+    pub(crate) fn start(cluster: &Cluster, options: &[&str]) -> Result<Self> {
+        let mut command = Command::new(luna_bin());
+        command
+            .current_dir(&cluster.hosts[0].dir)
+            .args(["web", ".", "--listen", "127.0.0.1:0", "--token-file"])
+            .arg(cluster.dir.join("token"));
+        Self::run(command.args(options))
     }
 
     pub(crate) fn run(command: &mut Command) -> Result<Self> {
-        Process::start(command, " is at ").map(|(process, url)| Self { process, url })
+        let (process, [url, login]) = Process::start_with(command, [" is at ", " the content of "])?;
+        let token_file = login.strip_suffix(" as the password.").with_context(|| login.clone())?;
+        Ok(Self { process, url, token: std::fs::read_to_string(token_file)?.trim().to_owned() })
+    }
+
+    /// The URL of a view, with the credentials.
+    pub(super) fn link(&self, view: &str) -> String {
+        format!("http://admin:{}@{}{view}", self.token, self.url.trim_start_matches("http://"))
     }
 
     pub(crate) fn json_when(&self, view: &str, is_ready: impl Fn(&Value) -> bool) -> Result<Value> {
         let mut last = Value::Null;
         let ready = luna_wait::poll(view, PATIENCE, POLL_INTERVAL, || {
-            last = serde_json::from_str(&curl(&[&format!("{}api/{view}", self.url)]).ok()?).ok()?;
+            last = serde_json::from_str(&curl(&[&self.link(&format!("api/{view}"))]).ok()?).ok()?;
             is_ready(&last).then_some(())
         });
         ready.with_context(|| last.to_string())?;
@@ -76,7 +97,7 @@ impl Dashboard {
 
     /// The command lines of its child processes.
     pub(super) fn probes(&self) -> String {
-        luna_tests::run("pgrep", &["-aP", &self.process.0.id().to_string()]).map(|found| found.out).unwrap_or_default()
+        luna_tests::run("pgrep", &["-aP", &self.process.0.id().to_string()]).map_or_default(|found| found.out)
     }
 
     /// Presses Ctrl-C, after which the process must succeed.

@@ -10,9 +10,8 @@ use std::fs;
 fn a_token_and_a_known_name_are_required() -> Result {
     let cluster = cluster("web-guards", 1)?;
     let dir = cluster.hosts[0].dir.display().to_string();
-    let token_file = cluster.dir.join("token").display().to_string();
-    let dashboard = Dashboard::start(&cluster, &["--token-file", &token_file, "--host", "luna.example.org"])?;
-    let login = format!("admin:{}", fs::read_to_string(&token_file)?.trim());
+    let dashboard = Dashboard::start(&cluster, &["--host", "luna.example.org"])?;
+    let login = format!("admin:{}", dashboard.token);
     let huge_header = format!("X-Padding: {}", "x".repeat(70_000));
     for (options, status) in [
         (&[][..], "401"),
@@ -31,12 +30,36 @@ fn a_token_and_a_known_name_are_required() -> Result {
     for (args, advice) in [
         (["web", &dir, "--listen", taken], "another address or port"),
         (["web", &dir, "--listen", "84700"], "ADDR:PORT"),
-        (["web", &dir, "--host", "luna.example.org"], "--token-file"),
         (["web", "/", "--listen", taken], "is not a Luna mount"),
     ] {
         let refusal = cluster.luna(&args)?;
         ensure!(refusal.code > 0 && refusal.err.contains(advice), "{refusal:?}");
     }
+    cluster.finish()
+}
+
+#[test]
+fn without_options_there_is_a_token_that_no_log_shows() -> Result {
+    let cluster = cluster("web-default", 1)?;
+    let script = r#"
+        mount -t tmpfs none "$2"; mkdir "$2/changes" "$2/work"
+        mount -t overlay -o "lowerdir=/etc,upperdir=$2/changes,workdir=$2/work" none /etc; rm -f /etc/luna/web-token
+        "$0" web "$1" --listen 127.0.0.1:0 >"$2/log" 2>&1 &
+        trap "kill $!" EXIT
+        until grep -q "is at" "$2/log"; do kill -0 $!; sleep 0.1; done
+        status() { curl --silent --noproxy '*' --output /dev/null --write-out '%{http_code} ' "$@" "$(grep -o 'http://.*' "$log")"; }
+        log=$2/log
+        status
+        status --user "any:$(cat /etc/luna/web-token)"
+        stat -c %a /etc/luna/web-token
+        grep -q "Log in .* /etc/luna/web-token" "$log"
+        ! grep -qFf /etc/luna/web-token "$log"
+    "#;
+    let scratch = cluster.dir.join("scratch");
+    fs::create_dir(&scratch)?;
+    let paths = [luna_tests::luna_bin(), cluster.hosts[0].dir.clone(), scratch].map(|path| path.display().to_string());
+    let said = tool("unshare", &["--mount", "sh", "-ec", script, &paths[0], &paths[1], &paths[2]])?;
+    ensure!(said.trim() == "401 200 600", "{said}");
     cluster.finish()
 }
 

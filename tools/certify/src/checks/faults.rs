@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 /// How long the LUN may be unreachable during a manual step.
-const MANUAL_STEP_SILENCE_LIMIT: Duration = Duration::from_secs(1800);
+const MANUAL_STEP_SILENCE_LIMIT: Duration = Duration::from_mins(30);
 /// A longer stall after a path failure means that a timeout is set too high.
 const MAX_PATH_FAILOVER: Duration = Duration::from_secs(30);
 /// The default of the setting `failover`, and its maximum.
@@ -62,7 +62,7 @@ pub(super) fn run_manual_step<T>(host: &Host<'_>, step: impl FnOnce() -> Result<
 }
 
 pub(super) fn own_paths(host: &Host<'_>) -> Vec<PathBuf> {
-    host.registration.device.as_deref().map(working_paths).unwrap_or_default()
+    host.registration.device.as_deref().map_or_default(working_paths)
 }
 
 /// Waits until this host has `paths` working paths again, or the timeout expires.

@@ -33,7 +33,7 @@ const MAX_FENCES: usize = 100;
 /// The size of the requests with which a fenced host tries to zero and to discard.
 const ERASE_BYTES: u64 = 4 << 20;
 /// A fence that is not confirmed within this time counts as hung.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const FENCE_TIMEOUT: Duration = Duration::from_mins(1);
 /// A longer fence delays the recovery noticeably.
 const SLOW_FENCE: Duration = Duration::from_secs(5);
 /// A write that fails only after this time has got no reply. The kernel gives up a SCSI command after 30 s.
@@ -106,7 +106,7 @@ pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
             host.record(Check::FENCE.warns(
                 "this NBD server cannot fence a host",
                 means,
-                "use luna serve, or mount with -o fence_qmp=SOCKET",
+                "use luna serve, or mount with -o fence_qmp=SOCKET; -o fence=lease accepts the risk",
             ));
             CHECKS[1..].iter().for_each(|check| host.record(check.skipped("needs a LUN that can fence")));
             return Ok(());

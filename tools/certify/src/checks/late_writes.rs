@@ -23,7 +23,7 @@ const LARGE_WRITERS: usize = 8;
 const LARGE_WRITE_BYTES: usize = 512 << 10;
 pub(super) const WRITERS: usize = SMALL_WRITERS + LARGE_WRITERS;
 const AREA_BYTES: usize = SMALL_WRITERS * SMALL_WRITE_BYTES + LARGE_WRITERS * LARGE_WRITE_BYTES;
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 

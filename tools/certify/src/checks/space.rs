@@ -18,8 +18,7 @@ const ZERO_BYTES: u64 = 4 * MIB;
 /// If discarding one file takes longer than this, the LUN is better trimmed at night.
 const SLOW_DISCARD: Duration = Duration::from_secs(2);
 
-const NO_DISCARDS: &str =
-    "none for a new volume, which then sends no discards; with releases before 0.6.0, mount with -o nodiscard and never run luna trim";
+const NO_DISCARDS: &str = "none for a new volume, which then sends no discards";
 
 pub(super) fn run(host: &Host<'_>) -> Result<()> {
     zeroes(host)?;

@@ -110,7 +110,7 @@ fn flush(times: &Times) -> Finding {
 fn queue_depth(host: &Host<'_>, shallow: &Times, deep: &Times) -> Finding {
     let shallow_iops = shallow.per_second(shallow.requests);
     let deep_iops = deep.per_second(deep.requests);
-    let depth = host.own_facts().queue_depth.map_or(String::new(), |depth| format!("queue depth {depth} per host; "));
+    let depth = host.own_facts().queue_depth.map_or_default(|depth| format!("queue depth {depth} per host; "));
     let found = Check::QUEUE_DEPTH.ok(format!("{depth}{deep_iops:.0} read IOPS at depth 128, {shallow_iops:.0} at depth 1"));
     remark(host, Check::QUEUE_DEPTH, &["queue"], false).unwrap_or(found)
 }

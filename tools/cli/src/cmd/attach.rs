@@ -1,12 +1,12 @@
 //! `luna attach`: makes a disk image available as a block device that bypasses FUSE. The daemon does the work (`node/src/commands/attach/mod.rs`).
 
-use crate::output::terminal::bar_style;
-use anyhow::{Context, Result};
-use indicatif::ProgressBar;
+use anyhow::{Context, Result, anyhow, ensure};
 use luna_client::attach::{Image, parse_holder};
 use luna_client::escape::escaped;
 use luna_client::lun_check::require_lun_of;
+use luna_client::refusal::Refusal;
 use luna_control::command::{AttachOptions, LockMode};
+use luna_control::reply::FailureKind;
 use luna_node::disks::{device_helper, loop_path};
 use std::path::PathBuf;
 
@@ -16,9 +16,10 @@ use std::path::PathBuf;
     after_help = "Prints the path of the device, which is the same on every host. Open it without caching (in QEMU: host_device with \
 cache=none). An image can be attached on several hosts at the same time, which allows live migration. Snapshots cannot be attached.
 
-Only --lock prevents a VM from being started twice. Until the image is detached, it refuses '--lock exclusive', and a QEMU that opens the file \
-for writing, on every host. Use 'exclusive' to start a VM, and 'shared' on the destination of a live migration. With --lock, the command also \
-fails if the device already exists with --bypass-writes and you omit that option.
+The lock prevents a VM from being started twice. Until the image is detached, it refuses another exclusive lock, and a QEMU that opens the \
+file for writing, on every host. Use '--lock shared' on the destination of a live migration. If the image is already attached on this host, the \
+command without --lock only resizes the device, which keeps its lock. With a lock, it fails if the device already exists with --bypass-writes \
+and you omit that option.
 
 The image may be thin-provisioned and have snapshots. If the LUN is a block device with persistent reservations, reads of written blocks \
 bypass FUSE and run at the speed of the LUN. Writes and discards go through FUSE. Run the command again after enlarging the image.
@@ -28,7 +29,7 @@ to the LUN is added, so the VM must pause on write errors (in QEMU: werror=stop)
 
 Examples:
   luna attach /srv/vms/web.raw
-  luna attach --lock exclusive --bypass-writes /srv/vms/db.raw"
+  luna attach --lock shared --bypass-writes /srv/vms/db.raw"
 )]
 pub struct AttachArgs {
     /// The disk image, on a Luna mount
@@ -40,14 +41,14 @@ pub struct AttachArgs {
     /// Let overwrites bypass FUSE too; the device then does not support discard, and the VM needs werror=stop
     #[arg(long)]
     pub bypass_writes: bool,
-    /// Lock the image against other writers on all hosts until it is detached
+    /// Lock the image against other writers on all hosts until it is detached [default: exclusive]
     #[arg(long, value_name = "MODE")]
     pub lock: Option<Lock>,
     /// Who holds the lock, such as the name of a VM. The holder can repeat its request on this host; refusals show its name
-    #[arg(long, value_name = "TEXT", requires = "lock", value_parser = parse_holder)]
+    #[arg(long, value_name = "TEXT", value_parser = parse_holder)]
     pub holder: Option<String>,
     /// Only print the device, or nothing if the image is not attached on this host
-    #[arg(long, conflicts_with_all = ["direct", "bypass_writes", "lock"])]
+    #[arg(long, conflicts_with_all = ["direct", "bypass_writes", "lock", "holder"])]
     pub show: bool,
     /// Print JSON
     #[arg(long)]
@@ -63,6 +64,8 @@ pub enum Lock {
     Shared,
     /// For a read-only disk or a backing file: fail if the image is locked for writing
     Read,
+    /// Neither take nor test a lock; nothing then keeps a second VM from corrupting the image
+    None,
 }
 
 /// Arguments of the process that makes the loop device of an attached image.
@@ -109,6 +112,28 @@ fn print_device(args: &AttachArgs, device: Option<&str>) {
     }
 }
 
+fn lock_mode(args: &AttachArgs, image: &Image) -> Result<Option<LockMode>> {
+    Ok(match args.lock {
+        // A resize leaves the lock to the VM that has the device.
+        None if args.holder.is_none() && image.attachment()?.is_some() => None,
+        None | Some(Lock::Exclusive) => Some(LockMode::Exclusive),
+        Some(Lock::Shared) => Some(LockMode::Shared),
+        Some(Lock::Read) => Some(LockMode::Read),
+        Some(Lock::None) => {
+            ensure!(args.holder.is_none(), "--holder names the holder of a lock, so it cannot be used with --lock none");
+            None
+        }
+    })
+}
+
+/// Tells those who have not chosen a mode that there are others.
+fn with_advice(error: anyhow::Error, args: &AttachArgs) -> anyhow::Error {
+    if args.lock.is_some() || Refusal::kind_of(&error) != Some(FailureKind::Locked) {
+        return error;
+    }
+    anyhow!("{error:#}. On the destination of a live migration, use --lock shared")
+}
+
 /// Runs the command.
 pub fn run(args: &AttachArgs) -> Result<()> {
     let _lun = require_lun_of(&args.file, None)?;
@@ -117,18 +142,11 @@ pub fn run(args: &AttachArgs) -> Result<()> {
         print_device(args, image.attachment()?.map(|disk| disk.device).as_deref());
         return Ok(());
     }
-    let lock = args.lock.map(|lock| match lock {
-        Lock::Exclusive => LockMode::Exclusive,
-        Lock::Shared => LockMode::Shared,
-        Lock::Read => LockMode::Read,
-    });
+    let lock = lock_mode(args, &image)?;
     let options = AttachOptions { direct: args.direct, bypass_writes: args.bypass_writes, lock, holder: args.holder.clone() };
-    let mut bar: Option<ProgressBar> = None;
-    let show_progress =
-        |done, total| bar.get_or_insert_with(|| ProgressBar::new(total).with_style(bar_style("writing zeroes"))).set_position(done);
-    let device = image.attach(options, show_progress).with_context(|| format!("cannot attach {}", escaped(&args.file)))?;
-    bar.iter().for_each(ProgressBar::finish_and_clear);
-    print_device(args, Some(&device.path));
+    let device = image.attach(options).map_err(|error| with_advice(error, args));
+    let device = device.with_context(|| format!("cannot attach {}", escaped(&args.file)))?;
+    print_device(args, Some(&device.device));
     if let Some(warning) = device.warning {
         eprintln!("luna: {}: {}", escaped(&args.file), escaped(warning));
     }

@@ -37,6 +37,7 @@ pub fn run(args: &CloneArgs) -> Result<()> {
     let source = Source::open_typed(&args.source)?;
     if args.dry_run {
         source.token()?;
+        luna_client::images::lost_writes::require_none(source.path)?;
         args.targets.iter().try_for_each(|target| NewFile::check(NewKind::Clone, &source, target))?;
         let print = if args.json { created::print_json } else { created::print_lines };
         print(&args.targets, true);

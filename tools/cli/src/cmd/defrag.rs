@@ -15,7 +15,6 @@ use luna_client::snapshots::attribute::hosts_that_write;
 use luna_client::{daemon, mounts};
 use luna_control::{Command, reply::Defragmented};
 use luna_format::attribute::Fragmentation;
-use luna_format::cluster::COMPACTION_LEVEL;
 use luna_format::image::MIN_IMAGE_BYTES;
 use luna_format::pressure::MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG;
 use serde::Serialize;
@@ -56,7 +55,7 @@ pub struct DefragArgs {
 }
 
 /// Time limit for a step. It may wait for the recovery of a failed host.
-const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_mins(10);
 /// A step copies up to 8 MiB, so a lower rate would mean pauses of many seconds. It is more likely a number without its unit.
 const MIN_RATE: u64 = 1 << 20;
 /// Blocks that have returned home vacate the homes of others, so `--in-place` goes over an image up to this many times.
@@ -167,9 +166,7 @@ fn print_plan(images: &[Image], total: Fragmentation, args: &DefragArgs) {
         println!("{} stores {} extents, although its data has only {}.", escaped(path), before.stored_extents, before.extents);
     }
     if total.fragmented_bytes == 0 && !oversized.is_empty() {
-        return println!(
-            "Merging them copies no data. Those that snapshots share need feature level {COMPACTION_LEVEL}, and no --in-place."
-        );
+        return println!("Merging them copies no data. With --in-place, those that snapshots share are left out.");
     }
     if total.fragmented_bytes == 0 && args.paths.iter().any(|path| path.is_dir()) {
         return println!("No image of {} or more is fragmented.", human(MIN_IMAGE_BYTES));
@@ -231,11 +228,10 @@ fn defragment(image: &mut Image, args: &DefragArgs, space_deadline: Instant, bar
     let after = survey(&image.path, |_| bar.tick())?.found;
     if image.before.has_oversized_tree() && !args.json {
         let path = escaped(&image.path);
-        let rest = match (after.has_oversized_tree(), status.setting("level") < COMPACTION_LEVEL.into()) {
-            (false, _) => String::new(),
-            (true, false) if args.in_place => " More may be merged without --in-place, or once snapshots are deleted.".to_owned(),
-            (true, false) => " More can be merged once snapshots are deleted.".to_owned(),
-            (true, true) => format!(" Merging those that snapshots share needs feature level {COMPACTION_LEVEL}; see 'luna tune --help'."),
+        let rest = match (after.has_oversized_tree(), args.in_place) {
+            (false, _) => "",
+            (true, true) => " More may be merged without --in-place, or once snapshots are deleted.",
+            (true, false) => " More can be merged once snapshots are deleted.",
         };
         bar.suspend(|| println!("The number of stored extents of {path} is now {}.{rest}", after.stored_extents));
     }

@@ -239,7 +239,7 @@ fn print(disks: &[Disk]) {
         let latency = if iops > 0.0 { format!("{:.2} ms", d.latency_us / 1000.0) } else { "-".to_owned() };
         let since = d.writing_since_ms.map_or("-".to_owned(), |since_ms| age(since_ms, local_time::now_ms()));
         let rate = format!("{:.1}", d.bytes_per_s / 1_048_576.0);
-        let claim = d.claim.as_ref().map(|claim| format!(" (claim {})", escaped(claim))).unwrap_or_default();
+        let claim = d.claim.as_ref().map_or_default(|claim| format!(" (claim {})", escaped(claim)));
         let name = escaped(&d.file) + &claim + if d.deleted { " (deleted)" } else { "" };
         [writer, since, format!("{iops:.0}"), rate, latency, human(d.size), human(d.used), human_or_unknown(d.exclusive), snapshots, name]
     });

@@ -25,12 +25,12 @@ fn rows(host: &HostUse, has_answered: bool) -> Vec<[String; 5]> {
     let mut rows = Vec::new();
     for process in &host.processes {
         let access = if process.writable { "write" } else { "read" };
-        let vm = process.vm.as_ref().map(|name| format!(" (VM {name})")).unwrap_or_default();
+        let vm = process.vm.as_ref().map_or_default(|name| format!(" (VM {name})"));
         rows.push(row(&process.pid.to_string(), access, process.locked, &format!("{}{vm}", process.program)));
     }
     let has_other_lock = host.locked && !host.processes.iter().any(|process| process.locked);
     if let Some(device) = &host.device {
-        let holder = host.holder.as_ref().map(|holder| format!(" for {holder}")).unwrap_or_default();
+        let holder = host.holder.as_ref().map_or_default(|holder| format!(" for {holder}"));
         rows.push(row("-", "-", has_other_lock, &format!("attached as {device}{holder}")));
     } else if rows.is_empty() {
         rows.push(row("-", "-", has_other_lock, "unknown, such as a loop device or a memory mapping"));

@@ -11,7 +11,6 @@ use luna_client::size::human;
 use luna_client::snapshots::names::possible_images;
 use luna_client::{daemon, mounts};
 use luna_format::attribute::Fragmentation;
-use luna_format::cluster::COMPACTION_LEVEL;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -65,8 +64,7 @@ struct TotalJson<'a> {
 #[derive(Serialize)]
 struct Layout {
     extents: u64,
-    /// `None` with the daemon of an earlier release.
-    stored_extents: Option<u64>,
+    stored_extents: u64,
     data_bytes: u64,
     read_requests: u64,
 }
@@ -118,12 +116,9 @@ fn read_layout(file: &Path, is_quiet: bool) -> Result<Layout> {
     let report = survey(file, |_| ())?;
     let Fragmentation { extents, stored_extents, data_bytes, read_requests, .. } = report.found;
     if report.found.has_oversized_tree() && !report.is_snapshot && !is_quiet {
-        eprintln!(
-            "luna: {} stores {stored_extents} extents; 'luna defrag' can merge them, but those in snapshots need feature level {COMPACTION_LEVEL}",
-            escaped(file)
-        );
+        eprintln!("luna: {} stores {stored_extents} extents; 'luna defrag' can merge them", escaped(file));
     }
-    Ok(Layout { extents, stored_extents: (stored_extents >= extents).then_some(stored_extents), data_bytes, read_requests })
+    Ok(Layout { extents, stored_extents, data_bytes, read_requests })
 }
 
 fn total_exclusive(files: &[PathBuf]) -> Result<u64> {

@@ -336,7 +336,7 @@ fn hex(rows: &mut Rows, block: &Block, from: usize) {
     for (i, line) in block.0.chunks(32).enumerate() {
         let offset = i * 32;
         if offset >= from && line.iter().any(|b| *b != 0) {
-            let text: Vec<String> = line.chunks(4).map(|w| w.iter().map(|b| format!("{b:02x}")).collect()).collect();
+            let text: Vec<String> = line.chunks(4).map(hex::encode).collect();
             row(rows, format!("{offset:04x}"), text.join(" "));
         }
     }

@@ -1,11 +1,20 @@
 //! `luna export`: a full or incremental backup of a snapshot. [`luna_export`] writes it.
 
+use crate::cmd::overrides::OVERRIDES;
 use crate::output::print_json;
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use luna_client::escape::escaped;
+use luna_client::lun_check::require_lun_of;
+use luna_client::paste;
 use luna_client::size::human;
+use luna_client::snapshots::changes::is_unchanged;
+use luna_client::snapshots::names::possible_images;
 use luna_export::{ExportOptions, Exported, Increment, SECTOR_BYTES, export};
-use std::path::PathBuf;
+use luna_guests::Superseded;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 /// Arguments of `luna export`.
 #[derive(Debug, clap::Args)]
@@ -37,6 +46,9 @@ pub struct ExportArgs {
     /// Compress the data
     #[arg(long)]
     pub compress: bool,
+    /// Accept an image even if its VM writes to an overlay on it, whose data the copy then lacks
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
+    pub ignore_overlays: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -44,9 +56,36 @@ pub struct ExportArgs {
 
 /// Runs the command.
 pub fn run(args: &ExportArgs) -> Result<()> {
+    if !args.ignore_overlays {
+        require_current_disk(&args.snapshot)?;
+    }
     let increment = args.since.as_deref().zip(args.backing.as_deref()).map(|(since, backing)| Increment { since, backing });
     report(args, &export(ExportOptions { snapshot: &args.snapshot, file: &args.file, increment, compresses: args.compress })?);
     Ok(())
+}
+
+/// Once its VM has moved to an overlay, each new snapshot of an image has the same old data. One from before that is meant as it is.
+fn require_current_disk(snapshot: &Path) -> Result<()> {
+    let _lun = require_lun_of(snapshot, None)?;
+    // The export itself reports a path that leads nowhere.
+    let Some(real) = snapshot.canonicalize().ok().filter(|real| real.is_file()) else { return Ok(()) };
+    let Some(image) = possible_images(&real).find(|image| image.is_file()) else { return Ok(()) };
+    if !File::open(&real).is_ok_and(|file| is_unchanged(&file, &image).unwrap_or(false)) {
+        return Ok(());
+    }
+    let suffix = OsStr::from_bytes(&real.as_os_str().as_bytes()[image.as_os_str().len()..]);
+    let has_same_snapshot = |overlay: &Path| Path::new(&[overlay.as_os_str(), suffix].join(OsStr::new(""))).exists();
+    luna_guests::Host::default().require_newest_layers(std::slice::from_ref(&image), has_same_snapshot).map_err(|error| match error.downcast() {
+        Ok(Superseded { overlay, image, .. }) => anyhow!(
+            "the newer data is in {}, an overlay of {}; run 'luna snapshot {} {}' and export both snapshots, or add --ignore-overlays to export \
+             only the older data",
+            escaped(&overlay),
+            escaped(&image),
+            paste::path(&image),
+            paste::path(&overlay)
+        ),
+        Err(error) => error,
+    })
 }
 
 fn report(args: &ExportArgs, exported: &Exported) {

@@ -7,9 +7,9 @@
 use crate::output::print_json;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use luna_client::earlier_daemons::{advise_remount, reported_error};
 use luna_client::escape::escaped;
 use luna_client::lun_check::require_lun;
+use luna_client::refusal::{advise_remount, reported_error};
 use luna_client::{daemon, duration, mounts};
 use luna_control::command::MAX_VOLUME_FREEZE_MS;
 use luna_control::reply::{Flushed, VolumeThawed};
@@ -33,7 +33,7 @@ const NOT_FOUND: u8 = 127;
 const SIGNAL_BASE: u8 = 128;
 
 /// Longer than all time limits of the daemon together, whose errors name the host that is late.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(180);
+const FLUSH_TIMEOUT: Duration = Duration::from_mins(3);
 const THAW_TIMEOUT: Duration = Duration::from_secs(20);
 /// Writers wait this much longer than the command runs.
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };

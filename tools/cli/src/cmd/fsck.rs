@@ -180,7 +180,7 @@ fn take_back(args: &FsckArgs, rescue: &Rescue, found: &[Finding]) -> Result<Opti
     if !args.yes && !args.preen {
         if !args.json {
             for Did { code, text, lost, .. } in rescue.steps.iter().map(|step| &step.repair) {
-                let lost = lost.as_ref().map(|lost| format!("; lost: {lost}")).unwrap_or_default();
+                let lost = lost.as_ref().map_or_default(|lost| format!("; lost: {lost}"));
                 line(&format_args!("{code} would be repaired by -y: {text}{lost}"));
             }
             rescue.doubts.iter().for_each(|doubt| line(&format_args!("-y would ask first: {doubt}")));
@@ -412,7 +412,7 @@ fn report(args: &FsckArgs, summary: &Summary, findings: &[Finding], preview: Opt
         value.preview = Some(PreviewJson { inodes: after.inodes, directories: after.directories, reached: after.reached, losses: lines });
     }
     if is_overwritten(summary) {
-        let losses = preview.map(|preview| preview.losses).unwrap_or_default();
+        let losses = preview.map_or_default(|preview| preview.losses);
         warn(args, &mut value, &fsck_overwrite::warnings(&losses, false));
     }
     print_result(args, &value, &text);

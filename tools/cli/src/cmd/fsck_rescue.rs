@@ -20,9 +20,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 /// Parses a volume's UUID, with or without hyphens.
 pub(super) fn parse_uuid(text: &str) -> Result<VolumeId> {
-    let digits = text.replace('-', "");
-    let number = u128::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 32);
-    number.map(u128::to_be_bytes).context("a UUID has 32 hexadecimal digits")
+    Ok(uuid::Uuid::try_parse(text).ok().context("a UUID has 32 hexadecimal digits")?.into_bytes())
 }
 
 /// Plans the rescue of the volume on `lun`, if it needs one. Writes nothing.

@@ -101,9 +101,9 @@ pub(super) fn failing_lines() -> Vec<Finding> {
     let mut tasks = Vec::new();
     let (difference_sender, differences) = mpsc::channel();
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
-        let readable = String::from_utf8_lossy(line);
-        if let Some(error) = fstab::syntax_error(&readable) {
-            findings.push(finding(State::Bad, readable.split_ascii_whitespace().nth(1).unwrap_or_default(), number, &error));
+        if let Some(error) = fstab::syntax_error(line) {
+            let dir = String::from_utf8_lossy(fstab::fields(line).get(1).copied().unwrap_or_default());
+            findings.push(finding(State::Bad, &dir, number, &error));
         } else if let Some(entry) = fstab::parse(line).pop() {
             let (sender, outcome) = mpsc::channel();
             let state = if mounts_at_boot(&entry) { State::Bad } else { State::Warn };
@@ -213,13 +213,19 @@ fn check(entry: &FstabEntry, claims: &Claims) -> Result<()> {
     }
     for lun in &settings.more_luns {
         let spec: LunSpec = find::lun(lun)?.parse()?;
-        if !status.as_ref().is_some_and(|status| status.volume.addresses().contains(&spec.to_string())) {
+        if !status.as_ref().is_some_and(|status| status.volume.luns.contains(&spec.to_string())) {
             luna_label::luns::open(&spec).with_context(|| format!("cannot open {lun}"))?;
         }
     }
     check_source(source, status.as_ref()).map_err(|error| if mount.is_none() { error.context(Unreachable) } else { error })?;
-    // The check `setup` does this for a mounted volume.
-    if status.is_none() { check_label(source) } else { Ok(()) }
+    // The checks `state` and `setup` do the rest for a mounted volume.
+    if status.is_some() {
+        return Ok(());
+    }
+    if let Some(problem) = luna_health::next_start::of_unmounted(entry) {
+        bail!("{}; {}", problem.why, problem.action);
+    }
+    check_label(source)
 }
 
 fn check_label(source: &str) -> Result<()> {
@@ -268,7 +274,7 @@ fn check_other_lines(entry: &FstabEntry, settings: &Settings, claims: &Claims) -
 
 fn check_addresses(entry: &FstabEntry, settings: &Settings) -> Result<()> {
     let present = MountArgs::of_mount(&entry.dir).and_then(|running| running.settings().ok());
-    let own = present.as_ref().map(addresses).unwrap_or_default();
+    let own = present.as_ref().map_or_default(addresses);
     for address in addresses(settings) {
         let port = if own.iter().any(|other| collide(other, &address)) { 0 } else { address.port() };
         let mut probe = address;
@@ -303,7 +309,7 @@ fn check_source(source: &str, status: Option<&Status>) -> Result<()> {
         _ => find::lun(source)?,
     };
     let spec: LunSpec = lun.parse()?;
-    if status.is_some_and(|status| status.volume.addresses().contains(&spec.to_string())) {
+    if status.is_some_and(|status| status.volume.luns.contains(&spec.to_string())) {
         return Ok(());
     }
     if let LunSpec::Path(path) = &spec {

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// The daemon waits up to 30 s for the other hosts in each of its steps.
-const TIMEOUT: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Arguments of `luna grow`.
 #[derive(Debug, clap::Args)]

@@ -17,7 +17,7 @@ use std::time::Duration;
 const MAX_NAME_BYTES: usize = 64;
 const MIN_RATIO: f64 = 0.1;
 const MAX_RATIO: f64 = 20.0;
-const MAX_DELAY: Duration = Duration::from_secs(3600);
+const MAX_DELAY: Duration = Duration::from_hours(1);
 /// The text of a VM continues on further lines after this many characters.
 const MAX_STATE_CHARS: usize = 100;
 const MAX_XML_BYTES: u64 = 16 << 20;

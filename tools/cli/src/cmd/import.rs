@@ -1,11 +1,13 @@
 //! `luna import`: chooses an importer by the kind of source, and prints its results.
 
 use crate::cmd::overrides::OVERRIDES;
+use crate::output::table::padding;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use unicode_width::UnicodeWidthStr;
 
 use luna_client::escape::escaped;
 use luna_client::lun_check::require_lun_of;
@@ -22,7 +24,8 @@ const HELP: &str = "FILE can be a VMDK, VHD, VHDX, qcow2 or raw image, any other
 The disks of an OVA or OVF are verified against its manifest and its declared sizes before any image appears. Empty disks are created, and a \
 disk that holds only changes is merged with its parent.
 
-The result is a thin-provisioned raw image, which appears under its name only when it is complete. An interrupted import may leave a hidden \
+The result is a thin-provisioned raw image, which only you can read. It appears under its name only when it is complete. \
+An interrupted import may leave a hidden \
 file .NAME.import-*, which the next import of the same image removes.
 
 A URL is first downloaded to the volume with curl, which resumes if the connection drops. curl reads the password from ~/.netrc and other \
@@ -73,6 +76,9 @@ pub struct ImportArgs {
     /// Only warn if an OVA or OVF fails the checks of its checksums, sizes and completeness. The images may then be damaged
     #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     pub no_verify: bool,
+    /// Import a file even if a snapshot delta or an overlay is based on it, whose data the image then lacks
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
+    pub ignore_overlays: bool,
     /// Replace an existing image that is not in use. With --start-now or --finish, proceed even if the disk has changed in VMware
     #[arg(long, short)]
     pub force: bool,
@@ -130,6 +136,7 @@ pub fn run(args: &ImportArgs) -> Result<()> {
         allow: args.allow.clone(),
         only: args.only.clone(),
         no_verify: args.no_verify,
+        ignores_overlays: args.ignore_overlays,
         force: args.force,
     };
     let formats = RefCell::new(BTreeSet::new());
@@ -149,6 +156,7 @@ pub fn run(args: &ImportArgs) -> Result<()> {
 fn run_vmfs(args: &ImportArgs, luns: &str) -> Result<()> {
     ensure!(args.format.is_none() && args.allow.is_empty(), "--format and --allow apply to disk images, not to a datastore");
     ensure!(!args.no_verify, "--no-verify applies to OVF packages, not to a datastore");
+    ensure!(!args.ignore_overlays, "--ignore-overlays applies to disk images, not to a datastore");
     let Some(vm) = &args.vmfs.vm else {
         ensure!(
             args.disk.is_none() && args.only.is_empty(),
@@ -256,9 +264,7 @@ fn print_substitutions(rows: &[ListedVm]) {
 }
 
 fn cells(row: &ListedVm) -> [String; 7] {
-    let disk = |disk: &ListedDisk| {
-        format!("{}{}", printable(&disk.file), disk.bytes.map(|bytes| format!(" {}", human(bytes))).unwrap_or_default())
-    };
+    let disk = |disk: &ListedDisk| format!("{}{}", printable(&disk.file), disk.bytes.map_or_default(|bytes| format!(" {}", human(bytes))));
     let data = row.disks.iter().map(|disk| disk.data_bytes).sum::<Option<u64>>().map_or("-".into(), human);
     let state = if row.obstacles.is_empty() { "ready".into() } else { row.obstacles.join(". ") };
     let disks = row.disks.iter().map(disk).collect::<Vec<_>>().join(", ");
@@ -269,8 +275,12 @@ fn print_table(rows: &[ListedVm]) {
     let mut lines = vec![["VM", "DISKS", "DATA", "FIRMWARE", "MEMORY", "NICS", "STATE"].map(String::from)];
     lines.extend(rows.iter().map(cells));
     // Limit the column widths, so that one VM with many disks does not push all states off the screen.
-    let widths: Vec<_> = (0..6).map(|n| lines.iter().map(|line| line[n].chars().count()).max().unwrap_or(0).min(44)).collect();
+    let widths: Vec<_> = (0..6).map(|n| lines.iter().map(|line| line[n].width()).max().unwrap_or(0).min(44)).collect();
     for line in &lines {
-        println!("{}{}", widths.iter().zip(line).map(|(width, cell)| format!("{cell:width$}  ")).collect::<String>(), line[6]);
+        println!(
+            "{}{}",
+            widths.iter().zip(line).map(|(width, cell)| format!("{cell}{}  ", padding(cell, *width))).collect::<String>(),
+            line[6]
+        );
     }
 }

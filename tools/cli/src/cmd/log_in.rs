@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// A port that drops packets keeps either program busy for about two minutes.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
+const LOGIN_TIMEOUT: Duration = Duration::from_mins(5);
 /// Each makes only the connections that the host is configured to make at boot, and fails harmlessly if it is not installed.
 const LOGINS: [(&str, &[&str]); 2] = [("iscsiadm", &["--mode", "node", "--loginall=automatic"]), ("nvme", &["connect-all"])];
 

@@ -42,7 +42,7 @@ fn write(dir: &Path, command: clap::Command, name: &str) -> Result<()> {
         .source("luna")
         .manual("Luna")
         .render(&mut page)?;
-    page.extend(notes.map(|text| sections(&text)).unwrap_or_default().into_bytes());
+    page.extend(notes.map_or_default(|text| sections(&text)).into_bytes());
     std::fs::write(&path, page).with_context(|| format!("cannot write {}", path.display()))
 }
 
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn every_page_has_an_example() {
         for command in Cli::command().get_subcommands().filter(|c| !c.is_hide_set()) {
-            let page = command.get_after_help().map(|text| sections(&text.to_string())).unwrap_or_default();
+            let page = command.get_after_help().map_or_default(|text| sections(&text.to_string()));
             assert!(page.contains(".SH EXAMPLES\n.PP\n.nf\n  luna "), "luna {}: {page}", command.get_name());
         }
     }

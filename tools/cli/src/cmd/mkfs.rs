@@ -1,12 +1,13 @@
 //! `luna mkfs`: creates a file system on a LUN. Before it writes, it checks that it does not overwrite other data by accident.
 //!
-//! Invariant: without `--force` a LUN that holds data stays unchanged; without `--force --force` so does a Luna volume that a host has
-//! mounted. On a terminal the command asks for confirmation.
+//! Invariant: without `--force` a LUN that holds data or was found unsafe stays unchanged; without `--force --force` so does a Luna volume
+//! that a host has mounted. On a terminal the command asks for confirmation.
 
+use super::certify::content::require_empty;
 use super::certify::preset::Preset;
 use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, bail, ensure};
-use luna_client::luns::content::{existing_content, require_unused_here};
+use luna_client::luns::content::{existing_content, keep_private, require_unused_here};
 use luna_client::luns::find::uuid;
 use luna_client::luns::open;
 use luna_client::luns::slots;
@@ -14,12 +15,13 @@ use luna_client::size::human;
 use luna_format::cluster::{BEAT_FREE, untext};
 use luna_format::superblock::Superblock;
 use luna_fsck::format0;
-use luna_fsck::mkfs::{self, MkfsOptions};
+use luna_fsck::mkfs::{self, InitialSettings, MkfsOptions};
 use luna_label::luns::{LunsError, VolumeLuns};
 use luna_label::superblock::{self, SuperblockError};
 use luna_lun::{Disk, Lun};
 use std::{
     io::{IsTerminal, Read, Write},
+    path::Path,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -46,11 +48,11 @@ pub struct MkfsArgs {
     /// Maximum number of hosts that can mount the volume at the same time, 1 to 64; cannot be changed later
     #[arg(long, short = 'N', default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub slots: u32,
-    /// Allow older versions of Luna to mount the volume. Snapshots and quotas stay disabled until you run 'luna tune DIR level=N'
-    #[arg(long)]
-    pub compatible: bool,
-    /// Overwrite a LUN that holds other data. Specify twice to overwrite even a mounted Luna volume, after evicting its hosts. Specify three
-    /// times to overwrite a LUN of an incomplete volume that its hosts never unmounted
+    /// How long deleted disk images are kept for 'luna undelete', or 'off'. You can change that later with 'luna tune'
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = super::tune::retention_seconds)]
+    pub undelete: u32,
+    /// Use a LUN that holds other data, or that 'luna certify' has found unsafe. Specify twice to overwrite even a mounted Luna volume, after
+    /// evicting its hosts. Specify three times to overwrite a LUN of an incomplete volume that its hosts never unmounted
     #[arg(long, short = 'f', action = clap::ArgAction::Count)]
     pub force: u8,
     /// Do not ask for confirmation
@@ -60,12 +62,19 @@ pub struct MkfsArgs {
 
 /// Runs the command.
 pub fn run(args: &MkfsArgs) -> Result<()> {
+    mkfs::check_lun_count(1 + args.more.len())?;
     luna_client::luns::find::check_label(&args.label)?;
     let names = std::iter::once(&args.lun).chain(&args.more).map(|name| luna_client::luns::find::lun(name)).collect::<Result<Vec<_>>>()?;
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut found = examine(args, &names)?;
     let began = Instant::now();
-    found.preset.warn();
+    found.preset.require_safe(args.force > 0)?;
+    if args.force == 0 {
+        require_distinct_label(&args.label, &names)?;
+        for name in &names {
+            require_empty(name, &*open::open_one(name, true)?.disk, "nothing was written")?;
+        }
+    }
     confirm(args, &names.join(" and "), &found)?;
     found = examine_again(args, &names, found, began)?;
     let began = Instant::now();
@@ -83,9 +92,25 @@ pub fn run(args: &MkfsArgs) -> Result<()> {
         if !found.unused.iter().any(|unused| unused == name) {
             luna_exclusive::fence_others_here(&*lun.disk, name)?;
         }
+        keep_private(Path::new(name));
         luns.push((lun, name.to_owned()));
     }
     make(args, &luns, &found.preset)
+}
+
+/// Fails if the new volume would make a `LABEL=` in this host's fstab ambiguous, so that the next boot might mount the wrong one.
+fn require_distinct_label(label: &str, luns: &[&str]) -> Result<()> {
+    let source = format!("LABEL={label}");
+    let is_in_fstab = luna_client::fstab::read().unwrap_or_default().iter().any(|entry| entry.source == *source);
+    if !is_in_fstab || !luns.iter().any(|lun| lun.starts_with("/dev/")) {
+        return Ok(());
+    }
+    let others = luna_client::luns::find::others_with(label, "").unwrap_or_default().join(", ");
+    ensure!(
+        others.is_empty(),
+        "/etc/fstab mounts {source}, which is the volume on {others}; nothing was written. Choose another label, or use --force"
+    );
+    Ok(())
 }
 
 /// What is on the LUNs.
@@ -270,7 +295,8 @@ fn make(args: &MkfsArgs, luns: &[(Lun, String)], preset: &Preset) -> Result<()> 
         now_ns: i64::try_from(now.as_nanos()).unwrap_or(0),
     };
     let bar = indicatif::ProgressBar::new(1).with_style(bar_style("creating"));
-    let (compat, settings) = preset.for_volume(args.compatible);
+    let (compat, cluster) = preset.for_volume();
+    let settings = InitialSettings { cluster, retention_seconds: args.undelete };
     let mut progress = |done, total| {
         bar.set_length(total);
         bar.set_position(done);

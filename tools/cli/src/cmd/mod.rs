@@ -3,6 +3,7 @@
 pub mod attach;
 pub mod backup;
 pub mod certify;
+pub mod check_upgrade;
 pub mod clone;
 pub mod completions;
 pub mod confirm_dead;
@@ -59,7 +60,6 @@ pub mod undelete;
 pub mod vm;
 pub mod volume;
 pub mod web;
-pub mod wreck;
 
 const LUN_HELP: &str = "The LUN: a block device or file, LABEL=name, UUID=id, nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
 

@@ -12,7 +12,7 @@ use crate::mount_options::{Settings, supported_security_options};
 use crate::version::VERSION;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::paste::path;
-use luna_client::{earlier_sockets, hidden_files, mount_copies, mounts, runtime_dir, signals};
+use luna_client::{hidden_files, mount_copies, mounts, runtime_dir, signals};
 use luna_control::resume::{ResumeMode, has_resend_fixes};
 use luna_lun::LunSpec;
 use luna_lun::multipathd::lasting_name;
@@ -81,6 +81,7 @@ pub fn run(mut args: MountArgs) -> Result<()> {
     if args.daemon {
         return run_daemon(&args, &settings);
     }
+    luna_client::luns::content::keep_private(Path::new(&args.lun));
     let hidden_file = hidden_files::before_mount(&args.dir);
     let warn_of_hidden_files = || {
         if let Some(file) = &hidden_file {
@@ -148,7 +149,7 @@ fn log_to(daemon: &mut Command, args: &MountArgs, settings: &Settings) -> Result
         daemon.stderr(stderr).envs(variable);
         return Ok("'journalctl -t luna'".into());
     }
-    let path = settings.log.clone().unwrap_or_else(|| runtime_dir::earlier_socket(&args.dir).with_extension("log"));
+    let path = settings.log.clone().unwrap_or_else(|| runtime_dir::log_file(&args.dir));
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
     }
@@ -239,8 +240,7 @@ struct Mounted {
 }
 
 enum MountKind {
-    /// With the link by which commands of an earlier version find the control socket.
-    Member(Box<Restartable>, Option<earlier_sockets::Link>),
+    Member(Box<Restartable>),
     Standalone(standalone::StandaloneMount),
     /// With the option `resume`.
     Supervised(Box<FirstDaemon>, Box<Process>),
@@ -388,9 +388,8 @@ fn serve_member(host: MountedHost, mut process: Process, guard: Option<Guard>) -
     let started = process.metrics.as_ref().map(|listener| super::serve_metrics::start(listener, &process.dir));
     process.metrics_pid = started.and_then(|started| started.inspect_err(|error| tracing::warn!(%error, "cannot serve metrics")).ok());
     process.guard_pid = guard.as_ref().map(Guard::pid);
-    let link = earlier_sockets::Link::new(&process.dir);
     let file_system = Some(host.file_system());
-    Ok(Mounted { kind: MountKind::Member(Box::new(Restartable::new(host, process)?), link), file_system, guard })
+    Ok(Mounted { kind: MountKind::Member(Box::new(Restartable::new(host, process)?)), file_system, guard })
 }
 
 /// From now on, a signal that stops the daemon unmounts `dir`. The daemon exits when the volume has no other mount and no user.
@@ -414,7 +413,7 @@ fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard, .. }: Mounted) -> R
     luna_supervisor::oom::start_trimming();
     luna_supervisor::oom::keep_program_locked();
     let ended = match kind {
-        MountKind::Member(host, _link) => host.wait(),
+        MountKind::Member(host) => host.wait(),
         MountKind::Supervised(daemon, process) => return daemon.supervise(&process),
         MountKind::Standalone(mounted) => mounted.wait().map_err(Into::into),
     };

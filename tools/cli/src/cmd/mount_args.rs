@@ -23,7 +23,7 @@ Examples:
   luna mount /dev/mapper/snapshot /mnt/restore -o standalone
 
 To mount the volume at boot, run 'luna setup', or add a line like this to /etc/fstab:
-  LABEL=vms /srv/vms luna discard,_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min,on_evict";
+  LABEL=vms /srv/vms luna _netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min,on_evict";
 
 fn help() -> String {
     let options = mount_options::table::OPTIONS.iter().map(|entry| (entry.spellings().join(", "), entry.help));
@@ -103,8 +103,7 @@ impl MountArgs {
             given.iter().map(String::as_str).filter(|option| ResumeMode::of_option(option).is_none() && !option.starts_with("listen="));
         // As a flag, the address would take precedence over one that a restart adds.
         let listen = settings.listen.as_ref().map(|address| format!("listen={address}"));
-        let options: Vec<String> =
-            others.chain(listen.as_deref()).chain(settings.resume.daemon_option()).map(mount_options::for_daemon).collect();
+        let options: Vec<&str> = others.chain(listen.as_deref()).chain(settings.resume.daemon_option()).collect();
         let flags = [
             ("--name", settings.name.as_ref().map(OsString::from)),
             // A remount compares its options with the command line of the daemon.

@@ -1,7 +1,7 @@
 //! Finds the daemons that still run although their mount point was unmounted. A new mount waits for one that is leaving the same LUN, and names
 //! whatever keeps the others alive.
 //!
-//! Daemons are recognized by their command lines and control sockets, so those of earlier releases are found too.
+//! Daemons are recognized by their command lines and control sockets.
 
 use super::mount_args::MountArgs;
 use luna_client::{daemon, mount_copies, mounts, processes};
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How long a mount waits for a daemon that writes back its data and leaves the cluster.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long it waits for a daemon whose file system is still alive. A daemon needs a moment to notice an unmount.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it waits for its mount point. An unmount asks the daemon for unwritten data before it detaches the volume.
@@ -54,11 +54,7 @@ impl Predecessor {
     /// Whether its file system is still mounted on its mount point.
     fn is_mounted(&self) -> bool {
         let table = mounts::table_of(self.pid);
-        match self.device() {
-            Some(device) => table.iter().any(|mount| mount.device == device && mount.dir == self.dir()),
-            // The daemons of the first releases have their sockets elsewhere.
-            None => table.iter().any(|mount| mount.is_luna() && mount.dir == self.dir()),
-        }
+        self.device().is_some_and(|device| table.iter().any(|mount| mount.device == device && mount.dir == self.dir()))
     }
 
     /// Its mount point. In the foreground, the command line may have a relative path or a symbolic link.

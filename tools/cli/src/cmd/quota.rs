@@ -84,7 +84,9 @@ pub fn run(args: &QuotaArgs) -> Result<()> {
     if args.size.is_some() || args.files.is_some() {
         ensure!(dir != mount.dir || !mount.is_whole(), "cannot set a quota on the root of the volume; specify a directory below {shown}");
         if let Some(bytes @ 1..BLOCK_U64) = args.size {
-            eprintln!("luna: warning: {bytes} bytes is less than a block, so nothing can be written there; did you mean {bytes}G?");
+            anyhow::bail!(
+                "{bytes} bytes is less than a block, so nothing could be written there; add a unit, as in {bytes}G, or use 0 to forbid all data"
+            );
         }
         set(&dir, own.as_ref(), args.size.map(|bytes| if bytes == NONE { NONE } else { bytes / BLOCK_U64 }), args.files)?;
     }
@@ -124,16 +126,7 @@ fn set(dir: &Path, own: Option<&Quota>, blocks: Option<u64>, files: Option<u64>)
     let blocks = limit(blocks, own.and_then(|quota| quota.max_blocks));
     let files = limit(files, own.and_then(|quota| quota.max_files));
     let shown = escaped(dir);
-    match write(dir, QuotaRequest::Limit { blocks, files }) {
-        Err(Errno::OPNOTSUPP) => {
-            let mount = mounts::above(dir)?.map_or_else(|| PathBuf::from("DIR"), |m| m.dir);
-            bail!(
-                "quotas are disabled on this volume; enable them with 'luna tune {} level=3', after which older versions of luna cannot mount it",
-                luna_client::paste::path(&mount)
-            )
-        }
-        done => done.with_context(|| format!("cannot set the quota of {shown}"))?,
-    }
+    write(dir, QuotaRequest::Limit { blocks, files }).with_context(|| format!("cannot set the quota of {shown}"))?;
     if own.is_some_and(|q| !q.is_counting) {
         return Ok(());
     }
@@ -143,7 +136,7 @@ fn set(dir: &Path, own: Option<&Quota>, blocks: Option<u64>, files: Option<u64>)
 }
 
 fn remove(dir: &Path, quota: QuotaId, mount: &Path) -> Result<()> {
-    let above = dir.parent().map_or(Ok(None), read)?.map(|quota| quota.id).unwrap_or_default();
+    let above = dir.parent().map_or(Ok(None), read)?.map_or_default(|quota| quota.id);
     for attempt in 0..MAX_ATTEMPTS {
         join_all(dir, above)?;
         match write(dir, QuotaRequest::Remove) {
@@ -237,8 +230,8 @@ fn to_json(dir: &Path, quota: &Quota) -> QuotaJson {
 
 fn describe(quota: &Quota) -> String {
     let size = |blocks: u64| size::human(blocks.saturating_mul(BLOCK_U64));
-    let size_limit = quota.max_blocks.map_or(String::new(), |blocks| format!(" of {}", size(blocks)));
-    let file_limit = quota.max_files.map_or(String::new(), |files| format!(" of {files}"));
+    let size_limit = quota.max_blocks.map_or_default(|blocks| format!(" of {}", size(blocks)));
+    let file_limit = quota.max_files.map_or_default(|files| format!(" of {files}"));
     let note = if quota.is_counting { " (not all files are counted yet)" } else { "" };
     let unit = if quota.used_files == 1 && quota.max_files.is_none() { "file" } else { "files" };
     format!("{}{size_limit}, {}{file_limit} {unit}{note}", size(quota.used_blocks), quota.used_files)

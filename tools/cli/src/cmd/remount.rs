@@ -51,7 +51,7 @@ pub fn run(args: &MountArgs) -> Result<()> {
     match mount_remount(&mount.dir, kernel_flags(&wanted), security_options.join(",")) {
         Err(Errno::BUSY) => {
             let users = processes::describe(processes::find(&mount.device).iter(), daemon::daemon(&mount.dir).map(|d| d.pid()));
-            let users = users.map(|users| format!("; the volume is in use by {users}")).unwrap_or_default();
+            let users = users.map_or_default(|users| format!("; the volume is in use by {users}"));
             bail!("cannot remount {shown} read-only while files are open for writing{users}")
         }
         result => result.with_context(|| format!("cannot remount {shown}"))?,

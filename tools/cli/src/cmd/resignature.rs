@@ -174,7 +174,7 @@ fn start(args: &ResignatureArgs, specs: &[LunSpec], names: &str, read_only: &[De
 fn require_original_gone(disk: &dyn Disk, copies: &[Device], volume: VolumeId, sb: &Superblock) -> Result<()> {
     let risk = "nothing was written, because two volumes would have the same UUID";
     for copy in copies {
-        let twins = devices::volume_lun(&*copy.disk).map(|lun| devices::twins(lun, &copy.identifiers)).unwrap_or_default();
+        let twins = devices::volume_lun(&*copy.disk).map_or_default(|lun| devices::twins(lun, &copy.identifiers));
         if let Some(twin) = twins.iter().find(|twin| twin.is_live || twin.is_recorded) {
             let state = if twin.is_live { "in use" } else { "visible" };
             bail!("the original, {}, is still {state}; {risk}. Unmount and unmap it first, or use --force", twin.path.display());

@@ -2,26 +2,29 @@
 
 use super::mount_args::MountArgs;
 use crate::mount_options::{self, Settings};
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use luna_client::earlier_daemons::UnknownCommand;
+use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::fstab::{self, FstabEntry};
-use luna_client::{daemon, mounts};
+use luna_client::{daemon, mounts, paste};
 use luna_control::{
-    Command, Reply,
+    Command, Status, release,
     reply::Restarted,
     resume::{ResumeMode, has_resend_fixes},
-    status::UNSAFE_DISCARDS,
+    state::HostState,
+    status::{self, UNSAFE_DISCARDS},
 };
+use luna_format::cluster::MIN_MOUNTED_LEVEL;
+use luna_health::next_start::unfenced_export;
 use luna_node::options::{DiscardMode, is_listening_as_wanted};
 use luna_supervisor::on_evict;
+use luna_supervisor::restart::check::TooOldForRestart;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Longer than a rollback waits for an unreachable LUN.
-const TIMEOUT: Duration = Duration::from_secs(1800);
+const TIMEOUT: Duration = Duration::from_mins(30);
 /// The status shows a new address once a heartbeat has it.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
     after_help = "Install the new package first, then run this on one host after the other. The I/O of this host's VMs pauses briefly. \
 Open files, their locks and attached images stay, and so do the mount options, except for those that -o adds. \
 If the new daemon cannot take over, the previous version \
-resumes, and the exit status is 1. The volume needs feature level 7.
+resumes, and the exit status is 1.
 
 Examples:
   luna restart /srv/vms
@@ -79,6 +82,20 @@ fn check_options(dir: &Path, added: &Settings) -> Result<()> {
     Ok(())
 }
 
+/// The new daemon would not recover a failed host by its lease alone, as the present one may.
+fn check_fencing(dir: &Path, status: &Status) -> Result<()> {
+    let Some(lun) = unfenced_export(status) else { return Ok(()) };
+    let accepts_lease = MountArgs::of_mount(dir).map(|running| running.settings()).transpose()?.is_some_and(|running| running.fence_lease);
+    ensure!(
+        accepts_lease,
+        "the server of {} cannot fence a failed host, so the daemon was not restarted; export the LUN with 'luna serve', or accept that a \
+         late write may replace newer data: luna tune {} fence=lease",
+        escaped(lun),
+        paste::path(dir)
+    );
+    Ok(())
+}
+
 fn wanted_address(added: &Settings) -> Result<Option<SocketAddr>> {
     added.listen.as_ref().map(|text| crate::values::cluster_address(text).with_context(|| format!("listen={text}"))).transpose()
 }
@@ -98,9 +115,7 @@ fn confirm_options(dir: &Path, added: &Settings) -> Result<()> {
     let advice = "VMs keep running; see the log of the mount: journalctl -t luna";
     let status = daemon::status(dir)?;
     ensure!(added.on_evict.is_none() || status.on_evict == Some(true), "the option on_evict has no effect; {advice}");
-    if status.discard_is_unsafe && added.discard == DiscardMode::On {
-        eprintln!("luna: the option 'discard' has no effect: {UNSAFE_DISCARDS}");
-    }
+    ensure!(!status.discard_is_unsafe || added.discard != DiscardMode::On, "the option 'discard' has no effect: {UNSAFE_DISCARDS}");
     if let Some(address) = wanted_address(added)? {
         let deadline = Instant::now() + ANNOUNCEMENT_TIMEOUT;
         while !is_listening(dir, address) {
@@ -108,36 +123,20 @@ fn confirm_options(dir: &Path, added: &Settings) -> Result<()> {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
-    if added.resume == ResumeMode::Off { Ok(()) } else { report_resume(dir) }
+    if added.resume == ResumeMode::Off { Ok(()) } else { report_resume(dir, added.resume) }
 }
 
-/// A daemon of an earlier release cannot change its options, so it is upgraded first.
-fn restart(dir: &Path, program: Vec<u8>, options: &[String]) -> Result<Reply<Restarted>> {
-    let ask = |command: &Command| daemon::ask_with_timeout::<Restarted>(dir, command, TIMEOUT);
-    let for_daemon = |option: &String| {
-        ResumeMode::of_option(option).and_then(ResumeMode::daemon_option).map_or_else(|| mount_options::for_daemon(option), String::from)
-    };
-    let list = options.iter().map(for_daemon).collect::<Vec<_>>().join(",");
-    let command = match ResumeMode::of_option(&list) {
-        _ if options.is_empty() => return ask(&Command::Restart(program)),
-        Some(mode) => Command::RestartResuming(program.clone(), mode),
-        None => Command::RestartAdding(program.clone(), list),
-    };
-    match ask(&command) {
-        Err(error) if error.is::<UnknownCommand>() => {
-            let first = ask(&Command::Restart(program))?;
-            eprintln!(
-                "luna: upgraded the daemon from {}; I/O paused for {} ms, and pauses once more",
-                first.previous_version, first.pause_ms
-            );
-            ask(&command)
-                .map_err(|error| anyhow!("{} now runs Luna {}, but the option was not added: {error:#}", escaped(dir), first.version))
-        }
-        reply => reply,
+/// A mount raises the feature level of its volume, but a restart must do that before the old daemon exits.
+fn raise_level(dir: &Path, status: &Status) -> Result<()> {
+    if status.state == HostState::Member && status.setting("level") < MIN_MOUNTED_LEVEL.into() {
+        daemon::ask::<status::Settings>(dir, &Command::Set { key: "level".into(), value: MIN_MOUNTED_LEVEL })
+            .context("the daemon was not restarted, because the feature level of the volume could not be raised")?;
     }
+    Ok(())
 }
 
-fn report_resume(dir: &Path) -> Result<()> {
+/// `resume=auto` asks for resuming only where it is possible.
+fn report_resume(dir: &Path, mode: ResumeMode) -> Result<()> {
     match daemon::status(dir)?.fields.resume.map(|resume| resume.obstacle) {
         Some(None) => {
             let is_saved = |entry: &FstabEntry| entry.dir == dir && entry.has_option("resume");
@@ -149,8 +148,10 @@ fn report_resume(dir: &Path) -> Result<()> {
                 );
             }
         }
+        Some(Some(obstacle)) if mode == ResumeMode::On => bail!("the option has no effect yet: {obstacle}"),
+        None if mode == ResumeMode::On => bail!("the option has no effect on a read-only mount"),
         Some(Some(obstacle)) => eprintln!("luna: the option has no effect yet: {obstacle}"),
-        None => eprintln!("luna: the option has no effect on a read-only mount, or when an earlier release takes over"),
+        None => eprintln!("luna: the option has no effect on a read-only mount"),
     }
     Ok(())
 }
@@ -165,15 +166,18 @@ pub fn run(args: &RestartArgs) -> Result<()> {
     let options = mount_options::split(&args.options)?;
     let added = mount_options::settings(&options)?;
     check_options(&dir, &added)?;
-    let _reminder = luna_lun::Reminder::new(|| eprintln!("luna: waiting for the restart; it continues even if you interrupt this command"));
-    let reply = restart(&dir, program.into_os_string().into_vec(), &options);
-    if reply.as_ref().is_err_and(|error| error.is::<UnknownCommand>()) {
-        bail!(
-            "the daemon of {} is too old for a restart; migrate this host's VMs, then unmount the volume and mount it again",
-            escaped(&dir)
-        );
+    // Without a status, the daemon and the new executable still refuse what they must.
+    if args.program.is_none()
+        && let Ok(status) = daemon::prompt_status(&dir)
+    {
+        ensure!(!release::is_unsupported(&status.version), TooOldForRestart);
+        check_fencing(&dir, &status)?;
+        raise_level(&dir, &status)?;
     }
-    let reply = reply?;
+    let _reminder = luna_lun::Reminder::new(|| eprintln!("luna: waiting for the restart; it continues even if you interrupt this command"));
+    let command =
+        Command::Restart { program: program.into_os_string().into_vec(), options: (!options.is_empty()).then(|| options.join(",")) };
+    let reply = daemon::ask_with_timeout::<Restarted>(&dir, &command, TIMEOUT)?;
     if args.json {
         println!("{}", reply.json);
     } else {

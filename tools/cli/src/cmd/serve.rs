@@ -4,12 +4,15 @@
 //! SIGQUIT. The server itself is the crate `luna-serve`.
 
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::luns::content::keep_private;
+use luna_client::rights::{PRIVATE_MODE, user_id};
 use luna_client::temporary::take_left;
-use luna_serve::{Listen, ServeOptions};
+use luna_serve::{Admission, Listen, Network, ServeOptions};
 use luna_supervisor::log;
 use std::time::Duration;
 use std::{
     fs::File,
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -19,8 +22,14 @@ const BESIDE: [&str; 2] = [".fence", ".fence.new"];
 
 /// Arguments of `luna serve`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
-  luna serve vms.img --create 64G --listen 0.0.0.0:10809 --export vms")]
+#[command(
+    after_help = "A client can read and write the whole LUN. So the server admits only the hosts that --allow names, and on its own \
+host only root, its own user and those of --allow-user. It cannot tell the users of another host apart. A Unix socket has the mode 0600.
+
+Examples:
+  luna serve vms.img --create 8G --listen 127.0.0.1:10809 --export vms
+  luna serve vms.img --create 64G --listen 0.0.0.0:10809 --export vms --allow 192.0.2.0/24"
+)]
 #[command(group = clap::ArgGroup::new("where").required(true).args(["listen", "socket"]))]
 pub struct ServeArgs {
     /// The file or block device to serve
@@ -28,13 +37,19 @@ pub struct ServeArgs {
     /// Listen on this TCP address; port 0 selects a free port and prints it
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen: Option<String>,
+    /// Serve these hosts, each given as an address, as a network such as 192.0.2.0/24, or by name; needed unless --listen is a loopback address
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',', conflicts_with = "socket")]
+    pub allow: Vec<String>,
+    /// Also serve this user of the server's own host, such as that of a TLS tunnel; can be repeated
+    #[arg(long, value_name = "USER", conflicts_with = "socket")]
+    pub allow_user: Vec<String>,
     /// Listen on this Unix socket
     #[arg(long, value_name = "PATH")]
     pub socket: Option<PathBuf>,
     /// Name of the export
     #[arg(long, default_value = "luna")]
     pub export: String,
-    /// If FILE does not exist, create it as a sparse file of this size, for example 64G
+    /// If FILE does not exist, create it as a private, sparse file of this size, for example 64G
     #[arg(long, value_name = "SIZE", value_parser = luna_client::size::parse)]
     pub create: Option<u64>,
     /// Reject writes
@@ -67,6 +82,7 @@ pub fn run(args: &ServeArgs) -> Result<()> {
     ensure!(args.create.is_some() || args.file.exists(), "cannot serve {}: no such file; --create SIZE creates it", args.file.display());
     let mut options = ServeOptions::new(&args.file, listen);
     options.export = args.export.clone();
+    options.admission = admission(args)?;
     options.read_only = args.read_only;
     options.control = args.control.clone();
     options.fence_file = args.fence_file.clone();
@@ -86,6 +102,9 @@ pub fn run(args: &ServeArgs) -> Result<()> {
         }
     });
     let server = Arc::new(server.with_context(|| format!("cannot serve {}", args.file.display()))?);
+    if !args.read_only {
+        keep_private(&args.file);
+    }
     let stopper = Arc::clone(&server);
     luna_client::signals::on_signal(luna_client::signals::STOP, move |_| stopper.stop())?;
     println!("listening on {}", server.spec());
@@ -93,6 +112,18 @@ pub fn run(args: &ServeArgs) -> Result<()> {
     tracing::info!(file = %args.file.display(), "serving a LUN");
     server.join();
     Ok(())
+}
+
+fn admission(args: &ServeArgs) -> Result<Admission> {
+    let mut admission = Admission::default();
+    for host in &args.allow {
+        admission.networks.extend(Network::resolve(host).map_err(anyhow::Error::msg).with_context(|| format!("--allow {host}"))?);
+    }
+    for user in &args.allow_user {
+        let id = user.parse().ok().or_else(|| user_id(user));
+        admission.users.push(id.with_context(|| format!("--allow-user {user}: there is no such user"))?);
+    }
+    Ok(admission)
 }
 
 fn beside(file: &Path, end: &str) -> PathBuf {
@@ -108,7 +139,7 @@ fn create(path: &Path, bytes: u64) -> Result<bool> {
         return Ok(false);
     }
     ensure!(bytes >= luna_format::BLOCK_U64, "{}: {bytes} bytes is too small for a LUN; specify a size such as 64G", context());
-    let file = match File::options().write(true).create_new(true).open(path) {
+    let file = match File::options().write(true).create_new(true).mode(PRIVATE_MODE).open(path) {
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => return Ok(false),
         file => file.with_context(context)?,
     };

@@ -50,7 +50,7 @@ pub fn run(dir: &Path) -> anyhow::Result<()> {
     let metrics = move || {
         // After a lazy unmount, another volume can be mounted on the same directory.
         ensure!(mounted_device(&dir)? == own_device, "the volume is unmounted");
-        luna_health::assessment::metrics(&dir, daemon::status(&dir)?)
+        luna_health::assessment::metrics(&dir, daemon::status(&dir)?).map(|sample| luna_health::metrics::text(&[sample]))
     };
     let render = move |request: &Parts| {
         let (status, body) = match request.uri.path() {

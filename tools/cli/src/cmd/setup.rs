@@ -13,7 +13,9 @@ use luna_control::state::{HostState, Link, MemberState};
 use luna_health::doctor::{Finding, State, examine_san_lun, line};
 use luna_setup::{Action, Gap, Goal, Host, Mounted, Plan, Remedy};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -124,7 +126,29 @@ fn running_mount(dir: &Path, id: &[u8; 16]) -> Result<Option<(Mounted, Settings)
     let mut options = args.options_for_fstab()?;
     options.extend(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()));
     options.extend(settings.security_options.clone());
-    Ok(Some((Mounted { options, members, luns: status.volume.addresses() }, settings)))
+    Ok(Some((Mounted { options, members, peers: peer_addresses(&status)?, luns: status.volume.luns.clone() }, settings)))
+}
+
+/// A member announces only the addresses of its mount, but libvirt uses the network of the host names. The address of a bridge for guests is
+/// the same on many hosts, and a guest could take it.
+fn peer_addresses(status: &luna_control::Status) -> Result<Vec<IpAddr>> {
+    if !Host::this().has_libvirt() {
+        return Ok(Vec::new());
+    }
+    let own = luna_sys::interfaces::addresses().context("cannot list the addresses of this host")?;
+    let host_name = luna_lun::host::host_name();
+    // Names that were chosen with `name=` say nothing about the network.
+    let has_host_names = status.members.iter().any(|member| Some(member.slot) == status.slot && member.name == host_name);
+    let mut addresses = BTreeSet::new();
+    for member in status.members.iter().filter(|member| Some(member.slot) != status.slot && member.state == MemberState::Member) {
+        addresses.extend(member.addr.split(' ').filter_map(|text| text.parse::<SocketAddr>().ok()).map(|address| address.ip()));
+        if has_host_names {
+            addresses.extend((member.name.as_str(), 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()));
+        }
+    }
+    let is_link_local = |address: &IpAddr| matches!(address, IpAddr::V6(address) if address.is_unicast_link_local());
+    addresses.retain(|address| !address.is_loopback() && !address.is_unspecified() && !is_link_local(address) && !own.contains(address));
+    Ok(addresses.into_iter().collect())
 }
 
 fn plan(args: &SetupArgs, dir: &Path) -> Result<Plan> {
@@ -232,7 +256,7 @@ fn remaining_findings(dir: &Path, patience: Duration) -> Result<Vec<Finding>> {
     }
 }
 
-/// The other hosts and their mount points. Each tells its own within seconds of connecting, unless it runs an earlier release.
+/// The other hosts and their mount points. Each tells its own within seconds of connecting.
 fn other_mount_points(dir: &Path) -> Result<Vec<(String, String)>> {
     let deadline = Instant::now() + SETTLING_TIME;
     loop {

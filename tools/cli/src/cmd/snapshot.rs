@@ -1,6 +1,7 @@
 //! `luna snapshot`: read-only snapshots of one or more images, taken at the same instant ([`luna_client::snapshots`]). With `--keep`, one run of a
 //! snapshot schedule ([`luna_schedule`]).
 
+use crate::cmd::overrides::OVERRIDES;
 use crate::cmd::patience::Patience;
 use crate::output::{created, print_json};
 use anyhow::{Result, ensure};
@@ -31,7 +32,7 @@ Snapshots of several images (up to 32) are taken atomically: they capture the sa
 With --keep, the command is one run of a snapshot schedule. It creates IMAGE@NAME.TIME unless the current period already has a snapshot, \
 and deletes the expired snapshots of this schedule, but never any others. A directory stands for all images in and below it. Run the \
 command every hour on any number of hosts, or let 'luna protect DIR --snapshots' or luna-snapshot@NAME.timer do that. \
-'chattr +i' protects a snapshot from deletion.
+A snapshot stays while it is locked, immutable ('chattr +i') or a backing file.
 
 Examples:
   luna snapshot /srv/vms/web.raw --name before-upgrade
@@ -54,6 +55,9 @@ pub struct SnapshotArgs {
     /// With --keep: apply it even if the schedule has had a longer retention so far, and delete the excess
     #[arg(long, requires = "keep")]
     pub shorten: bool,
+    /// With --keep: accept an image even if its VM writes to an overlay on it
+    #[arg(long, requires = "keep", help_heading = OVERRIDES, hide_short_help = true)]
+    pub ignore_overlays: bool,
     /// Show what would be created and deleted, and change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -82,6 +86,7 @@ pub fn run(args: &SnapshotArgs) -> Result<()> {
                 is_dry_run: args.dry_run,
                 shortens: args.shorten,
                 is_forced: false,
+                ignores_overlays: args.ignore_overlays,
                 patience: args.patience.into(),
             },
         );
@@ -185,7 +190,7 @@ fn run_schedule(args: &SnapshotArgs, schedule: &Schedule<'_>) -> Result<()> {
         let note = if args.dry_run { " (dry run)" } else { "" };
         println!("{created} created, {deleted} deleted, {kept} kept{note}");
     }
-    report.missing.iter().for_each(luna_client::progress::warn);
+    report.missing.iter().for_each(luna_client::progress::fall_short);
     let last = report.errors.pop();
     report.errors.iter().for_each(|error| eprintln!("luna: {}", one_line(error)));
     last.map_or(Ok(()), Err)

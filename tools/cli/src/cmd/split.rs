@@ -58,8 +58,8 @@ pub fn run(args: &SplitArgs) -> Result<()> {
         match done {
             Ok(()) if matches!(action, MakeAction::EndSplit(_)) => break,
             Ok(()) => {}
-            // A snapshot or a rollback came in between. Older daemons say EAGAIN, and the kernel makes EOPNOTSUPP of it.
-            Err(Errno::STALE | Errno::OPNOTSUPP) => at = "0".to_owned(),
+            // A snapshot or a rollback came in between.
+            Err(Errno::STALE) => at = "0".to_owned(),
             Err(Errno::NOSPC) => bail!("{}: the volume is full; free up space, then run the command again to resume", context()),
             Err(Errno::INVAL) => bail!("{}: it is not a disk image; snapshots cannot be split", context()),
             Err(e) => return Err(e).with_context(context),

@@ -29,7 +29,7 @@ pub struct TrimArgs {
 }
 
 /// Time limit for a step. It may wait for the recovery of a failed host.
-const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The output of `--json`.
 #[derive(Serialize)]
@@ -48,7 +48,8 @@ pub fn run(args: &TrimArgs) -> Result<()> {
         let done = daemon::ask_recent::<Trimmed>(&mount.dir, &Command::Trim { group, segment }, STEP_TIMEOUT)?;
         let is_skipped = done.is_unsafe;
         if is_skipped {
-            bar.suspend(|| eprintln!("luna: warning: the volume is not trimmed: {}", luna_control::status::UNSAFE_DISCARDS));
+            bar.finish_and_clear();
+            anyhow::bail!("the volume is not trimmed: {}", luna_control::status::UNSAFE_DISCARDS);
         }
         bytes += done.bytes;
         bar.set_length(done.groups);

@@ -16,7 +16,7 @@ use luna_control::{
     reply::Labeled,
     status::{self, Timing},
 };
-use luna_format::cluster::{FENCE_EXACT, MAX_RETENTION_SECONDS, RETENTION_KEY, Settings};
+use luna_format::cluster::{DEFAULT_RETENTION_SECONDS, FENCE_EXACT, MAX_RETENTION_SECONDS, RETENTION_KEY, Settings};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -40,14 +40,14 @@ pub const SETTINGS: [(&str, &str); 7] = [
     ),
     ("beat=400ms", "Heartbeat interval (100ms to 5s); at most 1/15 of the lease"),
     (
-        "undelete=off",
-        "How long deleted disk images are kept for 'luna undelete', for example 24h or 7d; JSON output has it in seconds. Needs level 5. \
+        "undelete=24h",
+        "How long deleted disk images are kept for 'luna undelete', for example 7d; JSON output has it in seconds. \
          'off' frees the images that are kept now",
     ),
     (
         "level=9",
-        "Feature level. Raise it after upgrading all hosts, to enable new features. It cannot be lowered, and older versions can then no \
-         longer mount the volume",
+        "Feature level. A mount sets the level that this release needs. It cannot be lowered, and a release that lacks it cannot mount the \
+         volume",
     ),
     (
         "label=",
@@ -56,8 +56,8 @@ pub const SETTINGS: [(&str, &str); 7] = [
     ),
 ];
 
-const TUNE_HELP: &str = "Write times as 400ms, 30s, 2min or 1h; a bare number means seconds. The value 'default' resets any setting except level and label. Settings \
-are stored on the LUN and reach every host within 1 s.
+const TUNE_HELP: &str = "Write times as 400ms, 30s, 2min or 1h; a bare number means seconds, but undelete needs a unit. The value 'default' resets any setting except level and \
+label. Settings are stored on the LUN and reach every host within 1 s.
 
 Examples:
   luna tune /srv/vms
@@ -85,7 +85,7 @@ pub struct TuneArgs {
 }
 
 /// Time limit for a new label: the daemon may wait for a command of another host.
-const LABEL_TIMEOUT: Duration = Duration::from_secs(60);
+const LABEL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// systemd aborts a mount after 90 s by default, and recovering the failed hosts takes a few of those seconds.
 const MAX_MOUNT_WAIT_MS: u64 = 80_000;
@@ -135,11 +135,6 @@ pub fn run(args: &TuneArgs) -> Result<()> {
         let _ = settings.set(key, before.setting(key));
     }
     for (key, value) in &changes.settings {
-        ensure!(
-            *key != RETENTION_KEY || before.settings.contains_key(RETENTION_KEY),
-            "{} is served by an earlier version of luna, which has no undelete; unmount and mount the volume, then try again",
-            mount.dir.display()
-        );
         ensure!(matches!(*key, "level" | RETENTION_KEY) || settings.set(key, u64::from(*value)), "{}", range(key));
     }
     if let Some(label) = changes.label {
@@ -147,8 +142,8 @@ pub fn run(args: &TuneArgs) -> Result<()> {
         let others = find::others_with(label, &before.volume.id)?;
         ensure!(others.is_empty(), "another volume has the label '{label}': {}; choose another one", others.join(", "));
     }
-    // only the daemon can check the level, so that comes first, and then what depends on it: a refused one must change nothing
-    changes.settings.sort_by_key(|(key, _)| (*key != "level", *key != RETENTION_KEY));
+    // only the daemon can check the level, so that comes first: a refused one must change nothing
+    changes.settings.sort_by_key(|(key, _)| *key != "level");
     for (key, value) in changes.settings {
         daemon::ask::<status::Settings>(&mount.dir, &Command::Set { key: key.into(), value })?;
     }
@@ -202,6 +197,19 @@ fn range(key: &str) -> String {
     format!("{key} must be {} s to {} s{also}; nothing was changed", f64::from(min) / 1000.0, f64::from(max) / 1000.0)
 }
 
+/// Parses a value of the setting `undelete`; 0 stands for off.
+pub(super) fn retention_seconds(value: &str) -> Result<u32> {
+    match value.trim().to_ascii_lowercase().as_str() {
+        "default" => Ok(DEFAULT_RETENTION_SECONDS),
+        word if luna_client::switch::is_off(word) => Ok(0),
+        _ => {
+            let seconds = crate::values::long_time(value).ok().and_then(|time| u32::try_from(time.as_secs()).ok());
+            let valid = seconds.filter(|seconds| (1..=MAX_RETENTION_SECONDS).contains(seconds));
+            valid.with_context(|| format!("undelete must be off, or a time with its unit from 1s to 365d such as 24h, not '{value}'"))
+        }
+    }
+}
+
 /// Converts `KEY=VALUE` to the numbers that the daemon expects; times in milliseconds, but `undelete` in seconds.
 fn parse(text: &str) -> Result<(&str, u32)> {
     let (key, value) = text.split_once('=').with_context(|| format!("'{text}' is not KEY=VALUE"))?;
@@ -219,13 +227,8 @@ fn parse(text: &str) -> Result<(&str, u32)> {
                 duration::parse(value).map_err(|_| anyhow::anyhow!("{key}: invalid time '{value}'; examples: 30s, 2min, default"))?;
             u32::try_from(time.as_millis()).ok().filter(|ms| *ms > 0).with_context(|| range(key))?
         }
-        (RETENTION_KEY, word) if word == "default" || luna_client::switch::is_off(word) => 0,
-        (RETENTION_KEY, _) => {
-            let seconds = crate::values::long_time(value).ok().and_then(|time| u32::try_from(time.as_secs()).ok());
-            let valid = seconds.filter(|seconds| (1..=MAX_RETENTION_SECONDS).contains(seconds));
-            valid.with_context(|| format!("undelete must be off, or a time from 1s to 365d such as 24h, not '{value}'"))?
-        }
-        ("level", level) => level.parse().with_context(|| format!("level: '{level}' is not a number; example: 2"))?,
+        (RETENTION_KEY, _) => retention_seconds(value)?,
+        ("level", level) => level.parse().with_context(|| format!("level: '{level}' is not a number; example: 9"))?,
         _ => bail!("unknown setting '{key}'; the settings are fence, lease, failover, beat, undelete, level and label"),
     };
     Ok((key, number))
@@ -245,6 +248,7 @@ mod tests {
         assert_eq!(parse("failover=default").expect("reads"), ("failover", 0));
         assert_eq!(parse("fence=lease").expect("reads"), ("fence", 1));
         assert_eq!(parse("undelete=7d").expect("reads"), ("undelete", 604_800));
+        assert_eq!(parse("undelete=default").expect("reads"), parse("undelete=24h").expect("reads"));
         assert_eq!(parse("undelete=off").expect("reads"), ("undelete", 0));
         let changes = Changes::parse(["label=vms", "level=4"].into_iter()).expect("reads");
         assert_eq!(changes, Changes { settings: vec![("level", 4)], label: Some("vms") });

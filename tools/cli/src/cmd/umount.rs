@@ -31,12 +31,11 @@ use std::{
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     process::Command,
-    sync::mpsc,
     time::{Duration, Instant},
 };
 
 /// Time limit for the daemon to leave the cluster and end. Its background work may wait out the failover time of a silent host.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(120);
+const LEAVE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// After `--lazy`: a daemon that runs longer than this is still serving processes.
 const LAZY_LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -414,7 +413,7 @@ fn wait_for_leave(daemon: &daemon::Daemon, mount: &mounts::Mount, is_aborted: bo
     if holders.is_none() && daemon.wait(LEAVE_TIMEOUT)? {
         return Ok(());
     }
-    let cause = holders.map(|holders| format!(", because the volume {holders}")).unwrap_or_default();
+    let cause = holders.map_or_default(|holders| format!(", because the volume {holders}"));
     bail!("{shown} is unmounted, but its daemon (process {}) has not left the cluster yet{cause}", daemon.pid())
 }
 
@@ -497,7 +496,6 @@ fn ensure_written(dir: &Path, mut reply: Result<Reply<Status>>) -> Result<()> {
         };
         let waits = status.unwritten_bytes;
         let full = status.full_luns.first();
-        // a daemon of an earlier version does not say it, and then names only the LUNs that are full for this host
         let waits_for_space =
             status.unreadable.is_some() || status.members.iter().any(|m| Some(m.slot) == status.slot && m.data_waits != Some(false));
         if waits == 0 {
@@ -545,10 +543,8 @@ fn ensure_written_without_status(dir: &Path, error: anyhow::Error) -> Result<()>
 /// full LUN, syncfs blocks until the unmount, so it runs in its own thread.
 fn send_mapped_pages(mount: &mounts::Mount) {
     let dir = mount.dir.clone();
-    let (done, is_done) = mpsc::channel();
     let begun = Instant::now();
-    std::thread::spawn(move || done.send(File::open(dir).map(rustix::fs::syncfs)));
-    let _ = is_done.recv_timeout(SPACE_TIMEOUT);
+    let _ = luna_sys::threads::finish_within("luna-syncfs", SPACE_TIMEOUT, move || File::open(dir).map(rustix::fs::syncfs));
     // the call need not wait until the daemon has read them
     let Ok(waiting) = mount.control_file("waiting", OFlags::RDONLY) else { return };
     let mut digit = [0];

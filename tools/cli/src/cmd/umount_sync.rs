@@ -1,9 +1,10 @@
-//! Syncs every file of a mount. Without the control socket, only this shows that no data waits for space: the daemon does not see syncfs(2).
+//! Syncs every file of a mount. Without the control socket, only this shows that no data waits for space: not every kernel passes syncfs(2) on.
 //!
 //! Invariant: after a failure, a thread may keep the mount busy until this process exits.
 
 use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
+use luna_client::images::lost_writes;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -54,7 +55,8 @@ fn visit(path: &Path, device: u64, pending: &mut Vec<PathBuf>) -> io::Result<()>
         for entry in path.read_dir()? {
             pending.push(entry?.path());
         }
-    } else if metadata.is_file() {
+    } else if metadata.is_file() && !lost_writes::is_marked(path) {
+        // A file with lost writes cannot be opened, and has no buffered data.
         File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?.sync_all()?;
     }
     Ok(())

@@ -6,11 +6,11 @@ use crate::output::print_json;
 use crate::output::table::{self, fitted, left, right};
 use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use luna_client::earlier_daemons::Refusal;
 use luna_client::escape::escaped;
 use luna_client::local_time;
 use luna_client::lun_check::require_lun;
 use luna_client::paste;
+use luna_client::refusal::Refusal;
 use luna_client::size::human;
 use luna_client::{daemon, duration, kubernetes, mounts};
 use luna_control::Command;
@@ -24,14 +24,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// A request may wait for the recovery of a failed host.
-const TIMEOUT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_mins(10);
 /// The inode number that FUSE gives to the root of a file system.
 const ROOT_INODE: u64 = 1;
 
 /// Arguments of `luna undelete`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "After 'luna tune DIR undelete=24h', the volume retains disk images (files of at least 16 MiB, except snapshots) that \
+    after_help = "For the time that 'luna tune DIR' shows as undelete, the volume retains disk images (files of at least 16 MiB, except snapshots) that \
 are deleted, replaced by a rename, or truncated to zero bytes. They are freed when that time has passed, or earlier if their space is needed.
 
 An image that was deleted while a VM uses it can be restored even with undelete=off, until that VM stops. The VM keeps running.
@@ -261,7 +261,7 @@ fn list(location: &Location, retained: &Retained, is_json: bool) {
     let rows = retained.images.iter().map(|image| {
         let expires = image.expires_ms.map_or_else(|| "still open".into(), time);
         let cause = if image.cause == "deleted" { String::new() } else { format!(" ({})", image.cause) };
-        let claim = claim_of(image).map(|claim| format!(" (claim {})", escaped(claim))).unwrap_or_default();
+        let claim = claim_of(image).map_or_default(|claim| format!(" (claim {})", escaped(claim)));
         let path = escaped(location.former_path(image)) + &claim + &cause;
         [image.inode.to_string(), human(image.size), human(image.exclusive), time(image.time_ms), image.host.clone(), expires, path]
     });
@@ -286,6 +286,9 @@ fn restore(location: &Location, image: &RetainedImage, older_count: usize, args:
         ensure!(path.symlink_metadata().is_err(), "{}: it exists; choose another path with --to", context());
     } else {
         location.ask(&Command::Undelete { ino: image.inode, generation: image.generation, to }).with_context(context)?;
+        if args.to.is_some() {
+            luna_client::rights::after_move(path, &former).with_context(|| format!("cannot restrict access to {}", escaped(path)))?;
+        }
     }
     // The image may be about to expire, and its return harms no guest. So the planner comes second, and only advises.
     match Recovery::of_image(path, None, Request { kind: Kind::Undelete, ..Request::default() }) {

@@ -4,23 +4,21 @@
 use super::certify::content::require_fit;
 use crate::output::table::{self, fitted, left, right};
 use crate::output::terminal::bar_style;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use luna_client::duration;
 use luna_client::lun_check::require_lun;
+use luna_client::luns::content::keep_private;
 use luna_client::size::human;
 use luna_client::{daemon, mounts};
 use luna_control::volume::{Lun, Luns, Room};
 use luna_control::{Command, Reply, command::LunCommand};
-use luna_label::luns;
-use luna_label::superblock::newest_superblock;
-use luna_lun::LunSpec;
 use serde::de::DeserializeOwned;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The daemon waits up to 30 s for the other hosts in each of its steps.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_mins(5);
 /// Interval for reading how far a move is.
 const TICK: Duration = Duration::from_millis(300);
 
@@ -122,7 +120,11 @@ pub fn run(args: &VolumeArgs) -> Result<()> {
             let luns: Vec<String> = luns.iter().map(|lun| absolute(lun)).collect::<Result<_>>()?;
             let (dir, _lun) = to_change(dir)?;
             luns.iter().try_for_each(|lun| require_fit(&dir, lun, *force))?;
-            show(&ask(&dir, LunCommand::Add { luns, stripe: *stripe, force: *force })?, *json);
+            let status = ask(&dir, LunCommand::Add { luns: luns.clone(), stripe: *stripe, force: *force })?;
+            for lun in &luns {
+                keep_private(Path::new(lun));
+            }
+            show(&status, *json);
         }
         VolumeCommand::Replace { dir, old, new, force, background, json } => {
             let (dir, _lun) = to_change(dir)?;
@@ -130,6 +132,7 @@ pub fn run(args: &VolumeArgs) -> Result<()> {
             let lun = chosen(&dir, old)?;
             require_fit(&dir, &new, *force)?;
             let status = ask(&dir, LunCommand::Replace { old: word(&lun), new: new.clone(), force: *force })?;
+            keep_private(Path::new(&new));
             eprintln!("luna: replacing {} with {new}", title(&lun));
             wait(&dir, (status, lun), *background, *json)?;
         }
@@ -176,34 +179,13 @@ fn absolute(lun: &str) -> Result<String> {
 
 /// The LUN of the volume that the user means by a number or an address, as in the reply to `status`.
 fn chosen(dir: &Path, lun: &str) -> Result<Reply<Lun>> {
-    let status = ask::<Luns>(dir, LunCommand::Status)?;
     let address = if lun.parse::<u32>().is_ok() { lun.to_owned() } else { absolute(lun)? };
-    ensure!(!status.luns.is_empty(), "cannot parse the daemon's reply: {}", status.json);
-    if status.luns.iter().all(|l| l.id.is_some()) {
-        return ask(dir, LunCommand::Find(address));
-    }
-    // an earlier daemon: it would also take the names that other hosts have given to the LUNs
-    let number = address.parse().or_else(|_| number_at(dir, &address, &status.luns))?;
-    let found = status.luns.iter().position(|l| l.number == number).map(|at| Reply::new(status.json["luns"][at].clone()));
-    found.with_context(|| format!("{lun} is not a LUN of this volume; 'luna volume status' lists the LUNs and their numbers"))
+    ask(dir, LunCommand::Find(address))
 }
 
-/// The number of the LUN at this address, by what lies there.
-fn number_at(dir: &Path, address: &str, known: &[Lun]) -> Result<usize> {
-    let mut spec: LunSpec = address.parse()?;
-    if let LunSpec::Path(path) = &mut spec {
-        *path = path.canonicalize().with_context(|| format!("cannot find {address}; specify the LUN by its number"))?;
-    }
-    let (id, ..) = newest_superblock(&*luns::open(&spec)?)?;
-    let is_same = daemon::status(dir)?.volume.id == luna_client::luns::find::uuid(&id).replace('-', "");
-    let others: Vec<LunSpec> = known.iter().filter_map(|l| l.lun.as_ref()?.parse().ok()).collect();
-    let number = luns::find(&spec, &others)?.specs.iter().position(|lun| lun.as_ref() == Some(&spec)).filter(|_| is_same);
-    number.with_context(|| format!("{address} is not a LUN of this volume; 'luna volume status' lists the LUNs and their numbers"))
-}
-
-/// By what the daemon finds the same LUN again: its identity, or its number if the daemon is an earlier one.
+/// Names a LUN by its identity, because another LUN may take its number.
 fn word(lun: &Lun) -> String {
-    lun.id.as_ref().map_or_else(|| lun.number.to_string(), |id| format!("id={id}"))
+    format!("id={}", lun.id)
 }
 
 fn title(lun: &Lun) -> String {
@@ -248,7 +230,7 @@ fn show(status: &Reply<Luns>, json: bool) {
     }
     if let Some(progress) = status.moving() {
         let done = progress.done_permille as f64 / 10.0;
-        let left = progress.seconds_left.map_or(String::new(), |s| format!(", about {} left", duration::estimate(s)));
+        let left = progress.seconds_left.map_or_default(|s| format!(", about {} left", duration::estimate(s)));
         println!("moving: {done:.1} % done{left}; the volume remains online");
         if !progress.waits_for.is_empty() {
             println!("waiting for {}", progress.waits_for.join(", "));

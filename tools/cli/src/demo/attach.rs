@@ -24,11 +24,16 @@ pub enum Disks {
 impl Disks {
     /// Returns the path that a VM opens for `file`.
     pub fn attach(&mut self, world: &World, file: &Path) -> Result<PathBuf> {
+        self.attach_locked(world, file, "exclusive")
+    }
+
+    /// Like [`Self::attach`], with this value of `--lock`.
+    pub fn attach_locked(&mut self, world: &World, file: &Path, lock: &str) -> Result<PathBuf> {
         if matches!(self, Self::Files { .. }) {
             return Ok(file.into());
         }
         let shown = file.display().to_string();
-        let (code, out, err) = world.luna_code(&["attach", &shown])?;
+        let (code, out, err) = world.luna_code(&["attach", "--lock", lock, &shown])?;
         let said = err.lines().last().map(|line| line.split_once(&format!("{shown}: ")).map_or(line, |(_, reason)| reason));
         if code == 0 {
             *self = Self::Attached { warning: said.map(str::to_owned) };

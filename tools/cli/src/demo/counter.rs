@@ -85,8 +85,8 @@ fn check_up_to(disk: &Path, announced: u64, last: u64) -> Result<u64> {
 mod tests {
     use super::*;
 
-    fn disk(name: &str, records: &[u64]) -> std::path::PathBuf {
-        let path = std::env::temp_dir().join(format!("luna-counter-{}-{name}", std::process::id()));
+    fn disk(records: &[u64]) -> tempfile::TempPath {
+        let path = tempfile::NamedTempFile::new().expect("a file").into_temp_path();
         let file = File::create(&path).expect("a file");
         for n in records {
             file.write_all_at(&record(*n), n * BLOCK as u64).expect("a write");
@@ -104,15 +104,12 @@ mod tests {
 
     #[test]
     fn gaps_and_losses_are_found() {
-        let path = disk("whole", &[1, 2, 3, 4]);
+        let path = disk(&[1, 2, 3, 4]);
         assert_eq!(check(&path, 3).expect("complete"), 4, "one more than announced is fine");
         assert!(check(&path, 5).is_err(), "an announced record is lost");
-        let gap = disk("gap", &[1, 2, 4]);
+        let gap = disk(&[1, 2, 4]);
         assert!(check(&gap, 2).is_err(), "a gap behind the announced ones");
         assert!(check_running(&gap, 2).is_ok(), "the VM may be writing the later records");
         assert!(check_running(&gap, 3).is_err(), "an announced record is lost");
-        for p in [path, gap] {
-            let _ = std::fs::remove_file(p);
-        }
     }
 }

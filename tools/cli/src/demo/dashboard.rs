@@ -16,7 +16,7 @@ use std::time::Duration;
 
 const LUN_BYTES: u64 = 4 << 30;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+const EXIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The `luna` commands that run until this is dropped.
 #[derive(Default)]
@@ -64,7 +64,8 @@ pub fn run(args: &DemoArgs) -> Result<()> {
     for host in &world.hosts {
         services.start(&["protect", &host.dir.display().to_string(), "--serve"], log.try_clone()?.into())?;
     }
-    services.start(&["web", &dir, "--listen", address, "--scan-pause", "5s"], Stdio::inherit())?;
+    let token_file = world.local().join("web-token").display().to_string();
+    services.start(&["web", &dir, "--listen", address, "--token-file", &token_file, "--scan-pause", "5s"], Stdio::inherit())?;
 
     let is_over = &AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -106,6 +107,7 @@ fn create_vms(world: &World) -> Result<()> {
     fs::create_dir(root.join("web-staging"))?;
     let backups = world.local().join("backups").display().to_string();
     fs::create_dir(&backups)?;
+    world.luna(&["backup", "init", &backups])?;
     world.luna(&["snapshot", &path("web/disk.raw"), "--name", "before-upgrade"])?;
     world.luna(&["clone", &path("web/disk.raw@before-upgrade"), &path("web-staging/disk.raw")])?;
     world.luna(&["limit", &path("build/disk.raw"), "--iops", "500"])?;

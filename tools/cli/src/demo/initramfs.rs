@@ -5,9 +5,11 @@
 
 use super::counter;
 use anyhow::{Context, Result, bail};
+use cpio::NewcBuilder;
 use std::{
     collections::BTreeSet,
     fs,
+    io::Cursor,
     path::{Path, PathBuf},
 };
 
@@ -56,22 +58,24 @@ fn kernels_in(boot: &Path, modules: &Path) -> Vec<Kernel> {
 pub fn build(kernel: &Kernel, out: &Path) -> Result<()> {
     let busybox = ["/bin/busybox", "/usr/bin/busybox"].map(Path::new).into_iter().find(|p| is_static(p));
     let busybox = busybox.context("no statically linked busybox found; install the busybox-static package")?;
-    let mut archive = Cpio::default();
-    for dir in ["bin", "dev", "proc", "lib", "tmp"] {
-        archive.dir(dir);
-    }
-    archive.file("bin/busybox", 0o755, &fs::read(busybox).context("cannot read busybox")?);
+    let mut entries = Vec::from(["bin", "dev", "proc", "lib", "tmp"].map(|dir| entry(dir, libc::S_IFDIR | 0o755, Vec::new())));
+    entries.push(entry("bin/busybox", libc::S_IFREG | 0o755, fs::read(busybox).context("cannot read busybox")?));
     let mut order = Vec::new();
     for name in ["virtio_pci", "virtio_blk"] {
         with_dependencies(&kernel.modules, name, &mut BTreeSet::new(), &mut order)?;
     }
     let mut insmods = String::new();
-    for (name, bytes) in &order {
-        archive.file(&format!("lib/{name}.ko"), 0o644, bytes);
+    for (name, bytes) in order {
+        entries.push(entry(&format!("lib/{name}.ko"), libc::S_IFREG | 0o644, bytes));
         insmods += &format!("$b insmod /lib/{name}.ko\n");
     }
-    archive.file("init", 0o755, script(&insmods).as_bytes());
-    fs::write(out, archive.finish()).with_context(|| format!("cannot write {}", out.display()))
+    entries.push(entry("init", libc::S_IFREG | 0o755, script(&insmods).into_bytes()));
+    let archive = cpio::write_cpio(entries.into_iter(), Vec::new())?;
+    fs::write(out, archive).with_context(|| format!("cannot write {}", out.display()))
+}
+
+fn entry(name: &str, mode: u32, content: Vec<u8>) -> (NewcBuilder, Cursor<Vec<u8>>) {
+    (NewcBuilder::new(name).mode(mode), Cursor::new(content))
 }
 
 /// The `init` script of the guest.
@@ -117,7 +121,7 @@ fn with_dependencies(modules: &Path, name: &str, seen: &mut BTreeSet<String>, or
 
 fn find_module(dir: &Path, name: &str) -> Option<PathBuf> {
     ["virtio", "block"].iter().flat_map(|sub| fs::read_dir(dir.join(sub)).into_iter().flatten().flatten()).map(|e| e.path()).find(|p| {
-        let file = p.file_name().map(|f| f.to_string_lossy().replace('-', "_")).unwrap_or_default();
+        let file = p.file_name().map_or_default(|f| f.to_string_lossy().replace('-', "_"));
         file.split_once(".ko").is_some_and(|(stem, _)| stem == name)
     })
 }
@@ -143,60 +147,9 @@ fn is_static(path: &Path) -> bool {
     (0..u16_at(56)).all(|n| u32_at(u32_at(32) as usize + n * u16_at(54)) != PT_INTERP)
 }
 
-/// A cpio archive in the `newc` format, which the kernel can unpack.
-#[derive(Default)]
-struct Cpio {
-    bytes: Vec<u8>,
-    entries: u32,
-}
-
-impl Cpio {
-    fn dir(&mut self, name: &str) {
-        self.entry(name, 0o040_755, &[]);
-    }
-
-    fn file(&mut self, name: &str, mode: u32, data: &[u8]) {
-        self.entry(name, 0o100_000 | mode, data);
-    }
-
-    fn entry(&mut self, name: &str, mode: u32, data: &[u8]) {
-        self.entries += 1;
-        let fields = [self.entries, mode, 0, 0, 1, 0, data.len() as u32, 0, 0, 0, 0, name.len() as u32 + 1, 0];
-        self.bytes.extend_from_slice(b"070701");
-        for field in fields {
-            self.bytes.extend_from_slice(format!("{field:08x}").as_bytes());
-        }
-        self.bytes.extend_from_slice(name.as_bytes());
-        self.bytes.push(0);
-        self.align();
-        self.bytes.extend_from_slice(data);
-        self.align();
-    }
-
-    fn align(&mut self) {
-        self.bytes.resize(self.bytes.len().next_multiple_of(4), 0);
-    }
-
-    fn finish(mut self) -> Vec<u8> {
-        self.entry("TRAILER!!!", 0, &[]);
-        self.bytes
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn archives_are_aligned() {
-        let mut c = Cpio::default();
-        c.file("init", 0o755, b"#!x");
-        let bytes = c.finish();
-        assert!(bytes.starts_with(b"070701"));
-        assert_eq!(bytes.len() % 4, 0);
-        // header 110, name 5, padded to 116, then the data
-        assert_eq!(&bytes[116..119], b"#!x");
-    }
 
     #[test]
     fn module_dependencies() {

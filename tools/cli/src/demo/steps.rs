@@ -35,10 +35,10 @@ const THICK_BYTES: u64 = 16 << 20;
 const FEW_RECORDS: u64 = 20;
 
 const MAX_REFUSED_RESTARTS: usize = 3;
-const RESUMABLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+const RESUMABLE_TIMEOUT: std::time::Duration = std::time::Duration::from_mins(1);
 
 /// Time limit for moving everything to another LUN.
-const MOVE: std::time::Duration = std::time::Duration::from_secs(540);
+const MOVE: std::time::Duration = std::time::Duration::from_mins(9);
 
 pub struct Step {
     /// What the step does and verifies.
@@ -218,7 +218,7 @@ fn listing(dir: &Path) -> Result<Vec<(String, u64, u64)>> {
         for entry in fs::read_dir(&d).with_context(|| format!("cannot list {}", d.display()))? {
             let path = entry?.path();
             let meta = fs::symlink_metadata(&path)?;
-            let below = path.strip_prefix(dir).unwrap_or(&path).display().to_string();
+            let below = path.trim_prefix(dir).display().to_string();
             if meta.is_dir() {
                 todo.push(path);
             } else {
@@ -329,7 +329,9 @@ fn save_and_resume(s: &mut DemoState) -> Result<String> {
 fn live_migrate(s: &mut DemoState) -> Result<String> {
     let before = s.machine()?.announced()?;
     let machine = s.machine.take().context("no VM is running")?;
-    let disk = s.attach(2, VM_DISK)?;
+    let file = s.path(2, VM_DISK);
+    // A later step migrates the VM from this device to the image file, which any lock would keep QEMU from opening.
+    let disk = s.vm_disks.attach_locked(&s.world, &file, "none")?;
     let (mut machine, last) = spin("migrating", || s.kind.migrate(machine, &s.world.hosts[2].name, &disk))?;
     s.detach(1, VM_DISK)?;
     let now = spin("writing", || machine.wait_for(last.max(before) + 100))?;
@@ -449,7 +451,8 @@ fn break_and_roll_back(s: &mut DemoState) -> Result<String> {
     let rollback = ["rollback", &path(VM_DISK), &path(VM_SNAPSHOT)];
     let mut report = format!("corrupted: {broken}\n");
     if s.vm_disks.are_attached() {
-        let device = File::open(s.vm_disks.attach(&s.world, &disk)?)?;
+        // A fresh lock would refuse the rollback even after the device is closed.
+        let device = File::open(s.vm_disks.attach_locked(&s.world, &disk, "none")?)?;
         let refusal = s.world.luna(&rollback).err().context("an image was rolled back while its device was open")?;
         ensure!(refusal.to_string().contains("in use"), refusal);
         drop(device);
@@ -616,7 +619,7 @@ fn restore(s: &mut DemoState) -> Result<String> {
     }
     let remote = &s.world.remote;
     let begin = std::time::Instant::now();
-    s.world.luna(&["restore", &remote.dir.join(REPLICA_DIR).display().to_string()])?;
+    s.world.luna(&["replica", "failover", &remote.dir.join(REPLICA_DIR).display().to_string()])?;
     let took = begin.elapsed().as_millis();
     let records = counter::check(&remote.dir.join(VM_DISK), s.replicated).context("in the restored image")?;
     ensure!(records == s.replicated, "the restored image has {records} records, but the recovery point had {}", s.replicated);

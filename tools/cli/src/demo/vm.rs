@@ -20,9 +20,9 @@ use std::{
 };
 
 /// Time limit for a boot; TCG is slow on a busy machine.
-const BOOT: Duration = Duration::from_secs(240);
+const BOOT: Duration = Duration::from_mins(4);
 /// Time limit for migrating the 128 MiB of the guest.
-const MIGRATE: Duration = Duration::from_secs(240);
+const MIGRATE: Duration = Duration::from_mins(4);
 
 /// The files that every QEMU of a demo needs.
 #[derive(Debug)]

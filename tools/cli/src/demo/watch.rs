@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Time limit of a step.
-const STEP: Duration = Duration::from_secs(600);
+const STEP: Duration = Duration::from_mins(10);
 /// Time limit of a step after Ctrl-C.
 const INTERRUPTED: Duration = Duration::from_secs(5);
 

@@ -16,7 +16,7 @@ use std::{
 };
 
 /// Time limit for a `luna` command.
-const COMMAND: Duration = Duration::from_secs(120);
+const COMMAND: Duration = Duration::from_mins(2);
 
 /// Name of the host and of the LUN of the second site.
 const REMOTE: &str = "remote";
@@ -127,7 +127,7 @@ impl World {
         let Outcome::Exited(status) = limited::wait(child, COMMAND)? else {
             bail!("luna {} did not finish within {} s", args.join(" "), COMMAND.as_secs());
         };
-        let text = |p: &Path| fs::read(p).map(|b| String::from_utf8_lossy(&b).into_owned());
+        let text = |p: &Path| fs::read(p).map(String::from_utf8_lossy_owned);
         Ok((status.code().unwrap_or(-1), text(&out_path)?, text(&err_path)?))
     }
 

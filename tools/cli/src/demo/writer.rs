@@ -87,7 +87,7 @@ impl Writer {
                 }
                 anyhow::bail!("the writer process exited: {}", line.trim());
             }
-            ensure!(start.elapsed() < Duration::from_secs(60), "the writer wrote no record after {past} within 60 s; the last one is {n}");
+            ensure!(start.elapsed() < Duration::from_mins(1), "the writer wrote no record after {past} within 60 s; the last one is {n}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -26,7 +26,7 @@ fn arguments(example: &str) -> Vec<String> {
 fn each_command_has_an_example_that_can_be_pasted() {
     let mut faults = Vec::new();
     for (path, command) in commands("luna", &Cli::command()) {
-        let notes = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let notes = command.get_after_help().map_or_default(ToString::to_string);
         let section = notes.split("Examples:\n").nth(1).and_then(|rest| rest.split("\n\n").next()).unwrap_or_default();
         if !section.contains(&path) {
             faults.push(format!("{path} has no example"));

@@ -1,5 +1,7 @@
 //! Breaks the texts of the help into lines.
 
+use crate::output::at_spaces;
+
 /// The `max_term_width` of the command line, beyond which clap would break the lines again, without their indentation.
 const WIDTH: usize = 100;
 /// Where the text of a definition begins.
@@ -7,19 +9,7 @@ const DEFINITION_COLUMN: usize = 21;
 
 /// Appends `text` to `lead`, and indents its further lines by `indent` columns. The result ends with a line break.
 pub fn paragraph(lead: &str, indent: usize, text: &str) -> String {
-    let mut lines = String::new();
-    let mut line = lead.to_owned();
-    let mut separator = "";
-    for word in text.split(' ') {
-        if !separator.is_empty() && line.len() + separator.len() + word.len() >= WIDTH {
-            lines.extend([&line, "\n"]);
-            line = " ".repeat(indent);
-            separator = "";
-        }
-        line.extend([separator, word]);
-        separator = " ";
-    }
-    lines + &line + "\n"
+    textwrap::fill(text, at_spaces(WIDTH - 1).initial_indent(lead).subsequent_indent(&" ".repeat(indent))) + "\n"
 }
 
 /// Terms with their explanations, in two columns. A long term gets a line of its own.

@@ -83,7 +83,7 @@ fn commands() -> String {
     for group in &super::ALL {
         text += &table_head(&[group.heading, ""]);
         for name in group.commands {
-            let summary = Cli::command().find_subcommand(name).map(super::summary).unwrap_or_default();
+            let summary = Cli::command().find_subcommand(name).map_or_default(super::summary);
             text += &row(&[&format!("[`{name}`](#luna-{name})"), &summary]);
         }
     }

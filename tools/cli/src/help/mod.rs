@@ -34,7 +34,7 @@ const ALL: [Group; 7] = [
     Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota", "undelete"] },
     Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split", "defrag"] },
     Group { heading: "High availability", commands: &["ha"] },
-    Group { heading: "Backup and replication", commands: &["protect", "vm", "backup", "replica", "export", "send", "receive", "restore"] },
+    Group { heading: "Backup and replication", commands: &["protect", "vm", "backup", "replica", "export", "send", "receive"] },
     Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "web", "doctor", "fsck", "confirm-dead"] },
     Group { heading: "Testing and debugging", commands: &["certify", "serve", "demo", "dump"] },
 ];
@@ -60,7 +60,7 @@ fn listing(luna: Command, groups: &[Group]) -> Command {
 }
 
 fn summary(command: &Command) -> String {
-    let mut text = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let mut text = command.get_about().map_or_default(ToString::to_string);
     for alias in command.get_visible_aliases() {
         let _ = write!(text, " [alias: {alias}]");
     }
@@ -99,7 +99,10 @@ mod tests {
             assert!(text.lines().all(|row| row.len() <= 100), "{text}");
         }
         let text = topics::text(&["help".into(), "--all".into()]).expect("a topic");
-        assert!(text.contains("\nSnapshots and clones:\n  snapshot      Create read-only snapshots") && !text.contains("wreck"), "{text}");
+        assert!(
+            text.contains("\nSnapshots and clones:\n  snapshot      Create read-only snapshots") && !text.contains("check-upgrade"),
+            "{text}"
+        );
         assert!(text.lines().all(|row| row.len() <= 100), "{text}");
     }
 

@@ -5,12 +5,11 @@ mod values;
 
 use anyhow::{Result, ensure};
 use luna_client::{fstab, system};
-use luna_control::resume::ResumeMode;
 use std::path::Path;
 use table::{Form, IGNORED, IGNORED_KEYS};
 pub use values::{Settings, UnknownOption};
 
-/// Earlier releases ignore an option with this prefix.
+/// 0.7.0 puts this before some options on the command line of a daemon, which a restart passes on.
 const HIDING_PREFIX: &str = "x-luna.";
 
 /// Parses the options of `-o`.
@@ -25,21 +24,12 @@ pub fn split(lists: &[String]) -> Result<Vec<String>> {
 }
 
 fn unquoted(value: &str) -> &str {
-    value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(value)
-}
-
-fn is_unknown_to_earlier_releases(option: &str) -> bool {
-    option.starts_with("resume_within=") || option.starts_with("discard=")
-}
-
-/// An option as the command line of a daemon has it, which an earlier release must accept after a downgrade.
-pub fn for_daemon(option: &str) -> String {
-    if is_unknown_to_earlier_releases(option) { format!("{HIDING_PREFIX}{option}") } else { option.to_owned() }
+    value.strip_circumfix('"', '"').unwrap_or(value)
 }
 
 /// An option of a daemon as the user would write it.
 pub fn for_user(option: &str) -> &str {
-    let is_hidden = |plain: &&str| is_unknown_to_earlier_releases(plain) || ResumeMode::of_option(plain).is_some();
+    let is_hidden = |plain: &&str| ["resume=auto", "resume_within=", "discard="].iter().any(|start| plain.starts_with(start));
     option.strip_prefix(HIDING_PREFIX).filter(is_hidden).unwrap_or(option)
 }
 

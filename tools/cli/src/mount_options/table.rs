@@ -10,7 +10,7 @@ use luna_node::options::{CacheBudget, DiscardMode};
 use luna_sys::lane::MAX_LANES;
 use std::time::Duration;
 
-const RESUME_LIMITS: std::ops::RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(86_400);
+const RESUME_LIMITS: std::ops::RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_hours(24);
 
 /// One way to write an option, with its effect.
 pub enum Form {
@@ -135,7 +135,7 @@ pub const OPTIONS: &[Entry] = &[
     Entry {
         forms: &[Fixed("resume", |s| s.resume = ResumeMode::On), Fixed("noresume", |s| s.resume = ResumeMode::Off)],
         help: "Whether to keep VMs running after a daemon crash or an eviction, unless another host has used their images meanwhile. \
-            Needs Linux 6.9 and feature level 9 (default: no)",
+            Needs Linux 6.9 (default: no)",
     },
     Entry {
         forms: &[Fixed("resume=auto", |s| s.resume = ResumeMode::Auto)],
@@ -175,7 +175,8 @@ pub const OPTIONS: &[Entry] = &[
     },
     Entry {
         forms: &[Fixed("fence=lease", |s| s.fence_lease = true)],
-        help: "On a LUN without persistent reservations, fence by time alone, and accept the risk that a late write overwrites newer data",
+        help: "On a LUN without persistent reservations, or an NBD server that cannot fence, fence by time alone, and accept the risk that \
+            a late write overwrites newer data",
     },
     Entry {
         forms: &[Fixed("quick_evict", |s| s.quick_evict = true)],

@@ -150,7 +150,7 @@ impl NewImage {
             fsetxattr(&draft.file, LIMIT, self.parameters.limit.to_string().as_bytes(), XattrFlags::empty())
                 .context("cannot set the limit")?;
         }
-        if self.access.sharing == Sharing::ManyNodes && !self.parameters.has_one_writer {
+        if self.access.sharing == Sharing::ManyNodes && self.parameters.has_many_writers {
             fsetxattr(&draft.file, SHARED, b"1", XattrFlags::empty())?;
         }
         draft.file.sync_all()?;

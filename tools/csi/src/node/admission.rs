@@ -113,7 +113,7 @@ impl Admission {
         let for_pod = pod.clone().map_or_else(for_target, |pod| Holder { pod, workload: None }.to_string());
         // A write that bypasses FUSE can fail when a path is added. A VM pauses then, but ext4 would lose data.
         let bypass_writes = parameters.bypass_writes && !access.has_file_system;
-        let has_one_writer = parameters.has_one_writer && !access.has_file_system;
+        let has_one_writer = !parameters.has_many_writers && !access.has_file_system;
         let Lock { mode, holder, migration } = match (access.sharing, pod) {
             (Sharing::OnePod, _) => Lock::new(LockMode::Exclusive, for_pod),
             (Sharing::OneNode, _) if !has_one_writer => Lock::new(LockMode::Exclusive, for_node),

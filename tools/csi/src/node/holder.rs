@@ -33,7 +33,7 @@ pub(super) enum Workload {
 /// A pod as the holder of a lock.
 pub(super) struct Holder {
     pub(super) pod: Pod,
-    /// `None` in the holders of 0.4.0, and if the API server was not asked.
+    /// `None` if its name has none, because the API server was not asked.
     pub(super) workload: Option<Workload>,
 }
 
@@ -84,8 +84,8 @@ impl Holder {
         Some(Self { pod: Pod { name, uid: uid.to_owned() }, workload })
     }
 
-    /// Whether it runs this workload. If its name does not tell and the API server has no such pod, it is assumed to, so that the VMs that
-    /// 0.4.0 has started can always migrate. Fails if the API server does not answer.
+    /// Whether it runs this workload. If its name does not tell and the API server has no such pod, it is assumed to, so that its VM
+    /// can always migrate. Fails if the API server does not answer.
     pub(super) fn runs(&self, workload: &Workload) -> Result<bool> {
         if let Some(own) = &self.workload {
             return Ok(own == workload);

@@ -28,7 +28,7 @@ pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
     let target = Target::parse(&request.target_path)?;
     let capability = request.volume_capability.as_ref().with_context(|| coded!(InvalidArgument, "the request has no volume capability"))?;
     let mut access = Access::parse(capability)?;
-    let mut options = capability.mount.as_ref().map(|mount| ext4::split_options(&mount.mount_flags)).unwrap_or_default();
+    let mut options = capability.mount.as_ref().map_or_default(|mount| ext4::split_options(&mount.mount_flags));
     // The container runtime keeps only a pod with `readOnly` from writing to a device, whatever the access mode of its claim.
     options.extend((request.readonly || access.is_read_only && access.has_file_system).then(|| "ro".to_owned()));
     access.is_read_only = options.iter().any(|option| option == "ro");
@@ -64,11 +64,11 @@ pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
 }
 
 fn attach(image: &Image, id: &ImageId, options: AttachOptions) -> Result<PathBuf> {
-    let device = image.attach(options, |_, _| {}).with_context(|| format!("cannot attach {id}"))?;
+    let device = image.attach(options).with_context(|| format!("cannot attach {id}"))?;
     if let Some(warning) = &device.warning {
         tracing::info!("{id}: {warning}");
     }
-    Ok(device.path.into())
+    Ok(device.device.into())
 }
 
 /// Checks what this call or an earlier one has mounted.
@@ -111,7 +111,7 @@ pub(crate) fn expand(config: &Config, request: &ExpandRequest) -> Result<ExpandR
     Store::with(config, id.label(), |store| {
         let image = Image::find(&store.image(&id)?)?;
         let device = live_device(&published, &image)?;
-        let capacity_bytes = image.attach(AttachOptions::default(), |_, _| {})?.bytes.cast_signed();
+        let capacity_bytes = image.attach(AttachOptions::default())?.bytes.cast_signed();
         let required_bytes = request.capacity_range.as_ref().map_or(0, |range| range.required_bytes);
         ensure!(capacity_bytes >= required_bytes, coded!(OutOfRange, "{id} has only {capacity_bytes} bytes, not {required_bytes}"));
         published.grow_file_system(&device)?;

@@ -237,7 +237,7 @@ explanations! {
     U01: "For metadata, the block header identifies the true owner (B06). For data, the owner cannot be determined, and both files show \
          the same bytes."
         => "metadata keeps its block, and the file gets a hole. Of two files, the one reached first keeps the blocks and the other gets a \
-            copy. A file with a bad checksum is handled last, and gets a hole. Once files claim more than four times the volume's \
+            copy; both are marked as damaged. A file with a bad checksum is handled last, and gets a hole. Once files claim more than four times the volume's \
             capacity, further extents are dropped unexamined: no valid volume does this, and the time needed would grow with the volume \
             size times the number of extents.";
     U02: "The block can be reallocated and overwritten. Do not write to the volume until it is repaired."

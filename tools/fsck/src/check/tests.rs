@@ -614,7 +614,7 @@ fn the_quick_check_detects_dirty_and_used_volumes() {
     crate::repair::log::continue_log(&*kit.disk, VOLUME, &kit.sb(), 1, None).unwrap();
     assert_eq!(quick(&*kit.disk).unwrap(), Quick::Clean);
     let dirty = kit_of(64 << 20, 1);
-    assert!(matches!(quick(&*dirty.disk).unwrap(), Quick::Look(_)));
+    std::assert_matches!(quick(&*dirty.disk).unwrap(), Quick::Look(_));
     let mut r = record(5);
     r.slots[0].state = cluster::SLOT_MEMBER;
     let at = kit.sb().log_start + 5;

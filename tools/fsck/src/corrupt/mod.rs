@@ -1,4 +1,4 @@
-//! Damages a clean volume on purpose, to test `fsck` and to show what a code means (`luna wreck LUN CODE`).
+//! Damages a clean volume on purpose, to test `fsck`. It is built only for the tests.
 //!
 //! `table.rs` has for each code the function that makes its damage, and the other codes that may appear with it.
 //!

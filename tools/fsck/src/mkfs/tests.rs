@@ -175,8 +175,8 @@ fn new_groups_contain_no_old_blocks() {
 /// Otherwise `luna fsck` would repair one LUN as if it were the whole volume.
 #[test]
 fn damaged_maps_and_luns_that_were_left_are_recognized() {
-    let dir = std::env::temp_dir().join(format!("luna-map-{}", std::process::id()));
-    std::fs::create_dir_all(&dir).expect("a directory");
+    let temporary = tempfile::tempdir().expect("a directory");
+    let dir = temporary.path();
     let specs = ["a", "b"].map(|name| LunSpec::Path(dir.join(name)));
     let luns = specs.clone().map(|spec| {
         let LunSpec::Path(path) = &spec else { unreachable!() };
@@ -215,7 +215,6 @@ fn damaged_maps_and_luns_that_were_left_are_recognized() {
     assert!(has_only_blocks_of(lun, &options.volume).expect("a LUN"));
     lun.write_at(&[7; 4096], 0, Durability::Plain).expect("a write");
     assert!(!has_only_blocks_of(lun, &options.volume).expect("a LUN"), "something newer is there");
-    std::fs::remove_dir_all(&dir).expect("the directory");
 }
 
 #[test]

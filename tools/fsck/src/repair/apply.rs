@@ -1,7 +1,8 @@
 //! Writes the planned changes of a round, in an order that allows a crash after any write.
 //!
 //! 1. New blocks: copies of data, tree nodes, a new `lost+found`. Nothing refers to them yet. Flush.
-//! 2. Directories that get new entries (`lost+found`, the root). Flush. Now every lost inode has a name.
+//! 2. Directories that get new entries (`lost+found`, the root), and inodes that only get a mark for damage. Flush. Now every lost inode has
+//!    a name.
 //! 3. All other inodes and attribute blocks; each object changes with one write. Flush.
 //! 4. Bitmaps, then group headers. Until now, blocks that are no longer needed stay marked in use. Flush.
 //!
@@ -19,6 +20,7 @@ impl Repair<'_> {
     /// Writes all planned changes (steps 1 to 4 of the file header).
     pub(super) fn apply(&mut self) -> Result<(), RepairError> {
         std::mem::take(&mut self.families).iter().try_for_each(|f| self.write_family(f))?;
+        self.mark_damaged_files()?;
         let plans = std::mem::take(&mut self.plans);
         let total = plans.len() as u64;
         let mut ready = BTreeMap::<Ino, Block>::new();

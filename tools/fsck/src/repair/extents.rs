@@ -2,7 +2,7 @@
 //!
 //! Runs after all metadata is claimed, so no file gets a metadata block as data. If two files claim a block, the first one in the order of
 //! the walk keeps it, and each later one gets a copy. A file with a wrong checksum in its inode or tree comes last, and gets a hole
-//! instead, because its extents are less certain.
+//! instead, because its extents are less certain. The files whose content is wrong afterwards are marked (`damage_marks.rs`).
 //!
 //! Invariant: after the repair of a file, no other file owns its blocks.
 
@@ -21,6 +21,7 @@ use luna_format::tree::{ENTRIES_AT, Entry, LEAF_EXTENTS, check};
 use luna_format::{BLOCK_U64, Block, BlockNo, Ino, Kind};
 use luna_lun::{AlignedBuf, Durability};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use zerocopy::IntoBytes;
 
 /// Maximum length of an extent in blocks.
@@ -78,6 +79,14 @@ impl Repair<'_> {
             self.repair_file(ino, b, c, true)?;
         }
         families.iter_mut().filter(|d| !d.is_broken).for_each(|d| self.claim_deadlists(d));
+        for version in families.iter().flat_map(|scanned| &scanned.versions) {
+            for leaf in &version.leaves {
+                self.damaged.note_extents(version.ino, Rc::clone(leaf));
+            }
+            if !version.lost.is_empty() {
+                self.damaged.add(version.ino, Code::E06);
+            }
+        }
         self.plan_families(families)
     }
 
@@ -113,7 +122,7 @@ impl Repair<'_> {
             let lost = "the part of the file below this node (it reads as zeroes)";
             if !self.space.can_be_meta(e.child) {
                 c.broken = true;
-                self.report_fix(Did::lost(Code::E06, self.place(ino), "a child outside of the groups is dropped", lost));
+                self.report_lost_data(Did::lost(Code::E06, self.place(ino), "a child outside of the groups is dropped", lost));
                 continue;
             }
             let b = self.io.read_block(e.child)?;
@@ -132,7 +141,7 @@ impl Repair<'_> {
                 }
                 BlockState::Invalid(code, text) => {
                     c.broken = true;
-                    self.report_fix(Did::lost(code, self.place(ino).at_block(e.child), text, lost));
+                    self.report_lost_data(Did::lost(code, self.place(ino).at_block(e.child), text, lost));
                     continue;
                 }
             }
@@ -177,7 +186,7 @@ impl Repair<'_> {
             let len = u64::from(e.len);
             let drop_extent = |r: &mut Self, c: &mut FileExtents, code, text: String| {
                 c.broken = true;
-                r.report_fix(Did::lost(code, r.place(ino).at_block(block), text, "that part of the file (it reads as zeroes)"));
+                r.report_lost_data(Did::lost(code, r.place(ino).at_block(block), text, "that part of the file (it reads as zeroes)"));
             };
             if len == 0 || len > MAX_EXTENT_BLOCKS || e.logical > max_logical {
                 drop_extent(self, c, Code::E03, format!("extent {n} of {len} blocks at {} is dropped", e.logical));
@@ -207,9 +216,10 @@ impl Repair<'_> {
         // If two extents describe the same part of the file, the first one in the tree wins.
         let list = if c.broken { without_overlaps(&c.list) } else { std::mem::take(&mut c.list) };
         let mut parts = Vec::with_capacity(list.len());
-        for e in list {
-            self.claim_extent(ino, e, suspect, &mut c.broken, &mut parts);
+        for e in &list {
+            self.claim_extent(ino, *e, suspect, &mut c.broken, &mut parts);
         }
+        self.damaged.note_extents(ino, Rc::new(list));
         let data: u64 = parts.iter().map(|p| u64::from(p.extent.len)).sum();
         let mut block = b;
         let mut changed = c.broken;
@@ -241,7 +251,7 @@ impl Repair<'_> {
         let Some(runs) = self.space.claim_blocks(e.physical, u64::from(e.len)) else {
             *broken = true;
             let text = format!("{} blocks are dropped: files have {MAX_CLAIM_FACTOR} times as many blocks as there are", e.len);
-            self.report_fix(Did::lost(Code::U01, self.place(ino).at_block(e.physical), text, hole));
+            self.report_lost_data(Did::lost(Code::U01, self.place(ino).at_block(e.physical), text, hole));
             return;
         };
         for (at, n, claim) in runs {
@@ -255,10 +265,19 @@ impl Repair<'_> {
                 }
                 Claim::OtherFile if suspect => {
                     *broken = true;
-                    self.report_fix(Did::lost(Code::U01, place, format!("{n} blocks also belong to another file, which keeps them"), hole));
+                    self.report_lost_data(Did::lost(
+                        Code::U01,
+                        place,
+                        format!("{n} blocks also belong to another file, which keeps them"),
+                        hole,
+                    ));
                     continue;
                 }
                 Claim::OtherFile => {
+                    if !part.unwritten() {
+                        self.damaged.add(ino, Code::U01);
+                        self.damaged.add_contested(&part);
+                    }
                     self.report_fix(Did::lost(
                         Code::U01,
                         place,
@@ -269,7 +288,7 @@ impl Repair<'_> {
                 }
                 Claim::Metadata | Claim::Outside => {
                     *broken = true;
-                    self.report_fix(Did::lost(Code::U01, place, format!("{n} blocks are metadata"), hole));
+                    self.report_lost_data(Did::lost(Code::U01, place, format!("{n} blocks are metadata"), hole));
                     continue;
                 }
             };

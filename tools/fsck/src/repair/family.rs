@@ -32,6 +32,8 @@ struct Node {
     /// Highest birth generation of its extents.
     newest: u32,
     is_suspect: bool,
+    /// Some of its extents were dropped.
+    has_gap: bool,
     leaf: Leaf,
     children: Vec<Entry>,
 }
@@ -161,7 +163,7 @@ impl Repair<'_> {
         let mut v = Version { ino, fields: i, leaves: Vec::new(), nodes: 0, is_suspect, lost: Vec::new() };
         match Layout::from_u8(i.layout) {
             Some(Layout::Extents) => {
-                let leaf = self.read_leaf(scanned, ino, b, BODY_AT, i.count as usize, &mut v.is_suspect);
+                let (leaf, _) = self.read_leaf(scanned, ino, b, BODY_AT, i.count as usize, &mut v.is_suspect);
                 self.check_births(scanned, ino, i.birth, newest(&leaf));
                 v.leaves.push(leaf);
             }
@@ -172,7 +174,8 @@ impl Repair<'_> {
             _ => {}
         }
         v.leaves.retain(|l| !l.is_empty());
-        let is_sorted = v.leaves.windows(2).all(|l| l[0].last().zip(l[1].first()).is_none_or(|(a, b)| a.end() <= b.logical));
+        let is_sorted =
+            v.leaves.array_windows().all(|[left, right]| left.last().zip(right.first()).is_none_or(|(a, b)| a.end() <= b.logical));
         if !is_sorted {
             scanned.is_broken = true;
             let all: Vec<Extent> = v.leaves.iter().flat_map(|l| l.iter().copied()).collect();
@@ -182,8 +185,16 @@ impl Repair<'_> {
         Ok(())
     }
 
-    /// Reads the extents of a leaf or of an inode. Drops those that are impossible.
-    fn read_leaf(&mut self, scanned: &mut ScannedFamily, ino: Ino, b: &Block, at: usize, count: usize, is_suspect: &mut bool) -> Leaf {
+    /// Reads the extents of a leaf or of an inode. Drops those that are impossible, and returns whether there were any.
+    fn read_leaf(
+        &mut self,
+        scanned: &mut ScannedFamily,
+        ino: Ino,
+        b: &Block,
+        at: usize,
+        count: usize,
+        is_suspect: &mut bool,
+    ) -> (Leaf, bool) {
         let mut c = FileExtents::of_version();
         self.read_extent_list(ino, b, at, count, Bounds::ALL, &mut c);
         if count == 0 {
@@ -191,7 +202,8 @@ impl Repair<'_> {
         }
         scanned.is_broken |= c.broken || count == 0;
         *is_suspect |= c.broken;
-        Rc::new(if c.broken { without_overlaps(&c.list) } else { c.list })
+        let has_gap = c.list.len() < count;
+        (Rc::new(if c.broken { without_overlaps(&c.list) } else { c.list }), has_gap)
     }
 
     /// Adds the leaves below `all` to `v`. Shared nodes are read only once.
@@ -222,6 +234,9 @@ impl Repair<'_> {
             let Some(node) = scanned.nodes.get(&e.child).and_then(Option::as_ref) else { continue };
             v.nodes += 1;
             v.is_suspect |= node.is_suspect;
+            if node.has_gap {
+                self.damaged.add(v.ino, Code::E03);
+            }
             let newest = node.newest;
             if node.level > 0 {
                 let children = node.children.clone();
@@ -287,12 +302,12 @@ impl Repair<'_> {
             return Ok(None);
         };
         let count = h.count as usize;
-        let (leaf, children) = if level == 0 {
+        let ((leaf, has_gap), children) = if level == 0 {
             (self.read_leaf(scanned, ino, &b, ENTRIES_AT, count, &mut is_suspect), Vec::new())
         } else {
-            (Leaf::default(), node_entries(&b, ENTRIES_AT, count))
+            ((Leaf::default(), false), node_entries(&b, ENTRIES_AT, count))
         };
-        Ok(Some(Node { level, newest: newest(&leaf), is_suspect, leaf, children }))
+        Ok(Some(Node { level, newest: newest(&leaf), is_suspect, has_gap, leaf, children }))
     }
 
     /// Reads the deadlist of a version.

@@ -25,8 +25,13 @@ impl Repair<'_> {
             restore_lost_parts(&mut f);
             (0..f.versions.len()).for_each(|n| plan_sharing(&mut f, n));
             // Trusted extents claim first, so that they keep any multiply-claimed blocks.
-            (0..f.versions.len()).for_each(|n| self.claim_chunks(&mut f, n, true));
-            (0..f.versions.len()).for_each(|n| self.claim_chunks(&mut f, n, false));
+            let mut dropped: Vec<Extent> = (0..f.versions.len()).flat_map(|n| self.claim_chunks(&mut f, n, true)).collect();
+            dropped.extend((0..f.versions.len()).flat_map(|n| self.claim_chunks(&mut f, n, false)));
+            for v in f.versions.iter().filter(|v| v.ino != 0) {
+                if dropped.iter().any(|gap| within(&v.leaves, gap.logical, gap.end()).any(|e| is_same_mapping(&e, gap))) {
+                    self.damaged.add(v.ino, Code::U01);
+                }
+            }
             plans.push(f);
         }
         // All blocks in use are claimed now.
@@ -89,10 +94,13 @@ impl Repair<'_> {
     }
 
     /// Claims the blocks that a version owns. With `only_certain`, a suspect version claims only those that a trusted child inherits at the
-    /// same offset.
-    fn claim_chunks(&mut self, f: &mut FamilyPlan, n: usize, only_certain: bool) {
+    /// same offset. Returns the extents that it had to drop, which its heirs lose too.
+    fn claim_chunks(&mut self, f: &mut FamilyPlan, n: usize, only_certain: bool) -> Vec<Extent> {
+        let mut dropped = Vec::new();
         let mut parts = std::mem::take(&mut f.versions[n].parts);
         let v = &f.versions[n];
+        // The number of a lost version is no inode any more, or that of another file.
+        let keeps_number_unmarked = v.ino == 0 && !self.damaged.repaired.contains_key(&v.old);
         let children: Vec<&VersionPlan> = v.children.iter().map(|k| &f.versions[*k]).filter(|k| !k.is_suspect).collect();
         for part in &mut parts {
             let Part::New(chunks) = part else { continue };
@@ -112,12 +120,17 @@ impl Repair<'_> {
                         continue;
                     }
                     let mut new = Vec::new();
-                    self.claim_extent(v.ino.max(v.old), x, is_uncertain, &mut false, &mut new);
+                    self.claim_extent(v.old, x, is_uncertain, &mut false, &mut new);
+                    dropped.extend(without(&[Rc::new(new.iter().map(|kept| kept.extent).collect())], &x, |_| true));
                     chunks.extend(new.into_iter().map(Chunk::Own));
                 }
             }
         }
+        if keeps_number_unmarked {
+            self.damaged.repaired.remove(&v.old);
+        }
         f.versions[n].parts = parts;
+        dropped
     }
 
     /// Creates the inode of a lost version, and names it in `lost+found`.
@@ -144,6 +157,8 @@ impl Repair<'_> {
         self.report_fix(Did::lost(Code::V01, place_of(old), text, "its name"));
         self.lost_names.push(NameRecord { hash: 0, name, ino, generation, kind: (S_IFREG >> 12) as u8 });
         self.created.insert(ino);
+        // It lacks whatever all of its children have overwritten.
+        self.damaged.add(ino, Code::V01);
         self.plan(ino, b, Body::AsIs);
         f.versions[n].ino = ino;
         Ok(())

@@ -241,13 +241,18 @@ impl Repair<'_> {
             self.space.free_later(at);
             return remove(self, code, text);
         }
-        let mut new = Block::zeroed();
-        new.0[USED_AT..RECORDS_AT].copy_from_slice(&(records.len() as u64).to_le_bytes());
-        new.0[RECORDS_AT..RECORDS_AT + records.len()].copy_from_slice(&records);
         self.report_fix(Did::lost(code, self.place(ino).at_block(at), text, "attributes that are invalid or existed twice"));
-        self.rewrites.push((at, Kind::Xattr, ino, new));
+        self.rewrites.push((at, Kind::Xattr, ino, attribute_block(&records)));
         Ok(false)
     }
+}
+
+/// An unsealed block with these attribute records.
+pub(super) fn attribute_block(records: &[u8]) -> Block {
+    let mut block = Block::zeroed();
+    block.0[USED_AT..RECORDS_AT].copy_from_slice(&(records.len() as u64).to_le_bytes());
+    block.0[RECORDS_AT..RECORDS_AT + records.len()].copy_from_slice(records);
+    block
 }
 
 /// The record that replaces an invalid access ACL. Removing it would give the group what the mask allows. The mode stays as it is, so that

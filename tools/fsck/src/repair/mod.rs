@@ -18,6 +18,8 @@
 
 mod apply;
 mod block_io;
+mod damage_marks;
+mod damaged_files;
 mod extents;
 mod family;
 mod family_plan;

@@ -8,6 +8,7 @@ use luna_format::{Block, BlockNo, Ino, Kind, VolumeId};
 use luna_lun::Disk;
 
 use super::block_io::BlockIo;
+use super::damaged_files::DamagedFiles;
 use super::options::RepairOptions;
 use super::plan::{Body, Dir, FamilyPlan, NameRecord, Plan};
 use super::report::{Did, Losses, RepairError};
@@ -51,7 +52,7 @@ pub(super) struct Repair<'a> {
     pub(super) rewrites: Vec<(BlockNo, Kind, Ino, Block)>,
     /// Inodes created by the repair.
     pub(super) created: BTreeSet<Ino>,
-    /// Directories that get new entries. They are written before other inodes.
+    /// Directories that get new entries, and the inodes that only get a mark for damage. They are written before other inodes.
     pub(super) written_first: BTreeSet<Ino>,
     /// The directory `lost+found`, if it exists.
     pub(super) lost_found: Option<Ino>,
@@ -62,6 +63,7 @@ pub(super) struct Repair<'a> {
     pub(super) has_lost_orphan_list: bool,
     /// Files that were reported as possibly damaged.
     pub(super) maybe_overwritten: BTreeSet<Ino>,
+    pub(super) damaged: DamagedFiles,
 }
 
 impl Repair<'_> {
@@ -175,6 +177,7 @@ pub(super) fn one_round<'a>(
         overwrite,
         has_lost_orphan_list: false,
         maybe_overwritten: BTreeSet::new(),
+        damaged: DamagedFiles::default(),
     };
     r.run_round()?;
     Ok(r.io.written)

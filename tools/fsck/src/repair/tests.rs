@@ -5,6 +5,7 @@ use super::*;
 use crate::check::{Repair as How, Severity};
 use crate::corrupt::{self, Injection, Injector};
 use crate::testkit::{VOLUME, assert_every_slot_mounts, kit_of, kit_on_a_longer_lun, write_newer};
+use luna_format::attribute::{LOST_WRITES, LOST_WRITES_OVERFLOW};
 use luna_format::dir::entries;
 use luna_format::inode::{BODY_AT, Extent, Layout, is_dir};
 use luna_format::quota::Amount;
@@ -181,11 +182,23 @@ fn extents(w: &Injector, ino: Ino, i: &luna_format::inode::Inode) -> Vec<Extent>
 struct VolumeContent {
     paths: BTreeMap<String, u64>,
     inodes: BTreeMap<Ino, u64>,
+    /// The files that are marked as damaged. The mark is not part of their hash.
+    marked: BTreeSet<Ino>,
+}
+
+fn attributes(w: &Injector, i: &luna_format::inode::Inode) -> Vec<(Vec<u8>, Vec<u8>)> {
+    if i.xattr_block == 0 {
+        return Vec::new();
+    }
+    let block = w.read(i.xattr_block).unwrap();
+    let used = *block.view::<u64>(luna_format::xattr::USED_AT).unwrap() as usize;
+    let records = luna_format::xattr::entries(i.xattr_block, &block.0[luna_format::xattr::RECORDS_AT..][..used]).unwrap();
+    records.into_iter().map(|(name, value)| (name.to_vec(), value.to_vec())).collect()
 }
 
 fn snapshot_content(disk: &Arc<MemoryDisk>) -> VolumeContent {
     let w = Injector::new(disk.clone(), 0).unwrap();
-    let mut p = VolumeContent { paths: BTreeMap::new(), inodes: BTreeMap::new() };
+    let mut p = VolumeContent { paths: BTreeMap::new(), inodes: BTreeMap::new(), marked: BTreeSet::new() };
     // versions share most of their blocks
     let mut blocks: HashMap<BlockNo, u32> = HashMap::new();
     let mut data = Block::zeroed();
@@ -209,8 +222,12 @@ fn snapshot_content(disk: &Arc<MemoryDisk>) -> VolumeContent {
                 }
             }
         }
-        if i.xattr_block != 0 {
-            w.read(i.xattr_block).unwrap().0[HEADER_BYTES..].hash(&mut h);
+        for (name, value) in attributes(&w, &i) {
+            if name == LOST_WRITES.as_bytes() {
+                p.marked.insert(ino);
+            } else {
+                (name, value).hash(&mut h);
+            }
         }
         p.paths.insert(path, h.finish());
         p.inodes.insert(ino, h.finish());
@@ -395,7 +412,8 @@ fn the_safe_level_makes_only_repairs_without_loss() {
             assert_eq!(out.refused, None, "{what}");
             assert_every_slot_mounts(&what, &disk);
             assert!(done.iter().all(|d| d.lost.is_none()), "{what}: {done:?}");
-            assert_eq!(count_changes(&before, &snapshot_content(&disk)).1, 0, "{what}");
+            let after = snapshot_content(&disk);
+            assert_eq!((count_changes(&before, &after).1, after.marked.len()), (0, 0), "{what}");
         } else {
             assert!(out.refused.is_some() && done.is_empty(), "{what}: {done:?}");
         }
@@ -427,7 +445,62 @@ fn a_repair_can_be_interrupted_after_any_write() {
             let got = snapshot_content(&disk);
             let (paths, inodes) = count_changes(&want, &got);
             assert_eq!((paths, inodes), (0, 0), "{code} cut off after {n} of {}: {done:#?}", log.len());
+            assert_eq!(got.marked, want.marked, "{code} cut off after {n}");
         }
+    }
+}
+
+#[test]
+fn all_owners_of_a_block_are_marked_wherever_the_repair_is_interrupted() {
+    let broken = volume();
+    let w = Injector::new(broken.clone(), 0).unwrap();
+    let files = all(&w);
+    let find = |wanted: &str| files.iter().find(|(.., path)| path == wanted).unwrap();
+    let (intruder, ..) = find("/twice");
+    for victim in ["/disk 1", "/versions/disk@one"] {
+        let (ino, fields, _) = find(victim);
+        let block = extents(&w, *ino, fields).last().unwrap().physical;
+        let owns = |(ino, fields, _): &&(Ino, _, String)| extents(&w, *ino, fields).iter().any(|extent| extent.physical == block);
+        let expected: BTreeSet<Ino> = files.iter().filter(owns).map(|(ino, ..)| *ino).chain([*intruder]).collect();
+        let broken = Arc::new(broken.snapshot());
+        let point_to_block = |b: &mut Block| b.view_mut::<Extent>(BODY_AT).unwrap().physical = block;
+        Injector::new(broken.clone(), 0).unwrap().edit(*intruder, point_to_block).unwrap();
+        let recording = RecordingDisk::new(Arc::new(broken.snapshot()));
+        repair(&recording, Level::All);
+        let log = recording.take();
+        for end in 0..=log.len() {
+            let disk = Arc::new(broken.snapshot());
+            RecordingDisk::replay(&log[..end], &*disk).unwrap();
+            let (_, done) = repair(&*disk, Level::All);
+            assert_clean(victim, &*disk, &done);
+            assert_eq!(snapshot_content(&disk).marked, expected, "{victim} cut off after {end}");
+            let w = Injector::new(disk, 0).unwrap();
+            let root = w.inode(w.superblock().root_ino).unwrap();
+            assert!(attributes(&w, &root).iter().any(|(name, _)| name == LOST_WRITES_OVERFLOW.as_bytes()), "{victim} after {end}");
+        }
+    }
+}
+
+/// Points the first extent of a leaf that versions share outside of the volume, or to metadata.
+#[test]
+fn all_versions_that_lose_a_shared_extent_are_marked() {
+    let clean = volume();
+    let w = Injector::new(clean.clone(), 0).unwrap();
+    let mut leaves = Vec::new();
+    for (ino, fields, _) in versions_of(&w).into_iter().filter(|(_, fields, _)| fields.depth == 1) {
+        let entries = super::records::node_entries(&disk_block(&clean, ino), BODY_AT, fields.count.into());
+        leaves.extend(entries.iter().map(|entry| (ino, entry.child)));
+    }
+    let sharers = |leaf| leaves.iter().filter(|(_, other)| *other == leaf).map(|(ino, _)| *ino).collect::<BTreeSet<Ino>>();
+    let (_, leaf) = *leaves.iter().find(|(_, leaf)| sharers(*leaf).len() > 1).unwrap();
+    for physical in [u64::MAX >> 20, w.superblock().root_ino] {
+        let disk = Arc::new(clean.snapshot());
+        let redirect = |b: &mut Block| b.view_mut::<Extent>(luna_format::tree::ENTRIES_AT).unwrap().physical = physical;
+        Injector::new(disk.clone(), 0).unwrap().edit(leaf, redirect).unwrap();
+        let (_, done) = repair(&*disk, Level::All);
+        assert_clean("a shared leaf", &*disk, &done);
+        let marked = snapshot_content(&disk).marked;
+        assert!(marked.is_superset(&sharers(leaf)), "block {physical}: {marked:?} lacks some of {:?}", sharers(leaf));
     }
 }
 

@@ -78,7 +78,7 @@ fn rebuild(draft: PlannedLun, options: &RescueOptions) -> Result<Option<Rescue>,
             draft.name
         ));
     }
-    let cause = draft.head.change().map(|change| format!(" ({change})")).unwrap_or_default();
+    let cause = draft.head.change().map_or_default(|change| format!(" ({change})"));
     let finding = format!("{} has no superblock copy at either end{cause}, but the volume's allocation groups have survived", draft.name);
     let action = format!("{}: {} groups, {} slots", recovered.source, sb.ag_count, sb.slots);
     let lost = (!recovered.lost.is_empty()).then(|| recovered.lost.join("; "));

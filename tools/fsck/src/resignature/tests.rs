@@ -48,7 +48,7 @@ fn copy_of_mounted_volume(lun_count: usize) -> Vec<Arc<MemoryDisk>> {
     let named: Vec<_> = disks.iter().map(|disk| (Lun::inline(Arc::clone(disk) as _), "/dev/original".to_owned())).collect();
     match &disks[..] {
         [disk] => mkfs::run(&**disk, &options, &mut |_, _| {}),
-        _ => mkfs::run_over(&named, &options, (true, 0, cluster::Settings::default()), &mut |_, _| {}),
+        _ => mkfs::run_over(&named, &options, (true, 0, mkfs::InitialSettings::default()), &mut |_, _| {}),
     }
     .expect("a volume");
     let span = open(&plain(&disks)).expect("the volume");
@@ -182,11 +182,11 @@ fn damage_stays_as_it_is() {
     let inode = damaged_at(sb.orphan_ino);
     resignature(&inode).expect("a resignature");
     let mut block = read_block(&*inode[0].disk, sb.orphan_ino).expect("a read");
-    assert!(matches!(luna_format::peek(&block, &NEW_VOLUME, sb.orphan_ino), Err(CheckError::Checksum { .. })));
+    std::assert_matches!(luna_format::peek(&block, &NEW_VOLUME, sb.orphan_ino), Err(CheckError::Checksum { .. }));
     block.0[3000] ^= 1;
     assert!(luna_format::peek(&block, &NEW_VOLUME, sb.orphan_ino).is_ok());
 
     let header = damaged_at(sb.ag_region(sb.ag_count - 1).0);
-    assert!(matches!(resignature(&header), Err(ResignatureError::Damaged(_))));
+    std::assert_matches!(resignature(&header), Err(ResignatureError::Damaged(_)));
     assert_eq!(read_superblock(&*header[0].disk).expect("fsck can still open it").0, VOLUME);
 }

@@ -95,11 +95,7 @@ impl Prober {
         let unrecorded =
             active.filter(|domain| !survey.cluster.records.contains_key(&domain.uuid) && !elsewhere.contains_key(&domain.uuid));
         let other_vms = unrecorded.map(|domain| domain.traits().memory_bytes).chain(elsewhere.values().map(|mark| mark.memory_bytes));
-        let mount_lack = match volume.status.on_evict {
-            None => Some(Lack::CurrentDaemon),
-            Some(false) => Some(Lack::OnEvict),
-            Some(true) => None,
-        };
+        let mount_lack = (volume.status.on_evict != Some(true)).then_some(Lack::OnEvict);
         let stored = survey.presences.get(&volume.host);
         Some(Presence {
             incarnation: volume.membership.incarnation,

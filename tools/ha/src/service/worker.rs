@@ -10,7 +10,7 @@ use super::presence::{Prober, announce};
 use super::rounds;
 use crate::doubts::{self, Return};
 use crate::last_survey::LastSurvey;
-use crate::store::{RecordCache, Survey};
+use crate::store::{Presence, RecordCache, Survey};
 use crate::volume::{self, Volume};
 use crate::{libvirt, restart, takeover};
 use anyhow::Result;
@@ -33,8 +33,9 @@ struct Worker {
     scheduler: Scheduler,
     /// The daemon with which this thread has registered.
     membership: Option<Membership>,
-    /// That of the last survey, like `last_change`.
+    /// The cluster's epoch at the last survey. `None` makes the next round read the volume again.
     epoch: Option<u64>,
+    /// The content of the file `changes` at the last survey.
     last_change: Vec<u8>,
     records: RecordCache,
     /// `None` unless HA is enabled.
@@ -90,19 +91,13 @@ impl Worker {
     }
 
     fn round(&mut self, volume: &Volume, uptime: Duration) -> Result<()> {
-        let peers = Vec::from_iter(volume.status.members.iter().map(|host| volume.peer(host)));
-        let has_work = volume.status.has_absent_member() && self.has_work(volume);
-        let quick_restart_ms = self.survey.as_ref().and_then(|(survey, _)| volume.quick_restart_ms(&survey.policy));
-        let priority_delay_ms = self.survey.as_ref().map_or(0, |(survey, _)| survey.policy.priority_delay_ms);
-        let limits = Limits { fencing_ms: volume.status.timing.wait, quick_restart_ms, priority_delay_ms };
-        if !volume.is_usable() || !self.scheduler.observe(&peers, has_work, limits, uptime.as_millis() as u64) {
+        if !self.may_access(volume, uptime) {
             return Ok(());
         }
         let has_new_daemon = self.membership != Some(volume.membership);
-        if has_new_daemon && volume.status.on_evict.is_some() && Rule::Patience.applies() {
-            daemon::ask::<serde_json::Value>(&volume.root, &Command::Unattended(rustix::thread::gettid().as_raw_nonzero().unsigned_abs()))?;
+        if has_new_daemon {
+            self.register_with_daemon(volume)?;
         }
-        self.membership = Some(volume.membership);
         let is_renewal = self.scheduler.take_renewal() || has_new_daemon;
         self.refresh(volume, is_renewal)?;
         if self.survey.is_none() {
@@ -113,17 +108,62 @@ impl Worker {
             self.note_cold_start(volume)?;
             self.examined = Some(volume.membership);
         }
-        let Some((survey, keeper)) = &mut self.survey else { return Ok(()) };
         self.starts.retain(|_, thread| !thread.is_finished());
-        self.checks.update(volume, keeper, &self.local.domains, survey, is_renewal);
-        let Some(presence) = self.prober.presence(volume, survey, &self.local, self.checks.refusals(), is_renewal) else { return Ok(()) };
+        let Some(presence) = self.examine_host(volume, is_renewal) else { return Ok(()) };
         // This comes first, so that the others leave a host that has just booted its own VMs.
-        let announced = announce(volume, survey, presence, is_renewal);
+        let announced = self.announce(volume, presence, is_renewal);
+        self.ask_others(volume);
+        // Nothing is hurt by a plan that is outdated, and the upkeep can take a while.
+        for uuid in self.plan_starts(volume) {
+            self.claim_and_start(volume, uuid);
+        }
+        let upkeep = self.look_after_records(volume, is_renewal);
+        announced.and(upkeep)
+    }
+
+    /// Shows the scheduler the other hosts. Returns whether this round may access the volume.
+    fn may_access(&mut self, volume: &Volume, uptime: Duration) -> bool {
+        let peers = Vec::from_iter(volume.status.members.iter().map(|host| volume.peer(host)));
+        let has_work = volume.status.has_absent_member() && self.has_work(volume);
+        let quick_restart_ms = self.survey.as_ref().and_then(|(survey, _)| volume.quick_restart_ms(&survey.policy));
+        let priority_delay_ms = self.survey.as_ref().map_or(0, |(survey, _)| survey.policy.priority_delay_ms);
+        let limits = Limits { fencing_ms: volume.status.timing.wait, quick_restart_ms, priority_delay_ms };
+        volume.is_usable() && self.scheduler.observe(&peers, has_work, limits, uptime.as_millis() as u64)
+    }
+
+    /// Has the daemon count the accesses of this thread as background work.
+    fn register_with_daemon(&mut self, volume: &Volume) -> Result<()> {
+        if Rule::Patience.applies() {
+            daemon::ask::<serde_json::Value>(&volume.root, &Command::Unattended(rustix::thread::gettid().as_raw_nonzero().unsigned_abs()))?;
+        }
+        self.membership = Some(volume.membership);
+        Ok(())
+    }
+
+    /// Checks which VMs this host could start. Returns what it has to tell the others, or `None` if that is not known yet.
+    fn examine_host(&mut self, volume: &Volume, is_renewal: bool) -> Option<Presence> {
+        let (survey, keeper) = self.survey.as_mut()?;
+        self.checks.update(volume, keeper, &self.local.domains, survey, is_renewal);
+        self.prober.presence(volume, survey, &self.local, self.checks.refusals(), is_renewal)
+    }
+
+    fn announce(&mut self, volume: &Volume, presence: Presence, is_renewal: bool) -> Result<()> {
+        let Some((survey, _)) = &mut self.survey else { return Ok(()) };
+        announce(volume, survey, presence, is_renewal)
+    }
+
+    /// Continues the two requests that a VM may be waiting for: the demand for a second volume, and the inquiry at the other site.
+    fn ask_others(&mut self, volume: &Volume) {
+        let Some((survey, _)) = &mut self.survey else { return };
         if self.demand.as_ref().is_none_or(JoinHandle::is_finished) {
             self.demand = takeover::demand(&volume.host, survey);
         }
         self.inquiry.advance(volume, survey);
-        // Nothing is hurt by a plan that is outdated, and the upkeep can take a while.
+    }
+
+    /// The UUIDs of the VMs that this host should start now, and can.
+    fn plan_starts(&mut self, volume: &Volume) -> Vec<String> {
+        let Some((survey, keeper)) = &mut self.survey else { return Vec::new() };
         let mut planned = self.scheduler.starts(&survey.cluster, &volume.host, now_ms());
         planned.retain(|uuid| !self.starts.contains_key(uuid) && !self.local.is_active(volume, uuid));
         planned.retain(|uuid| self.checks.check(volume, keeper, &self.local.domains, uuid, &survey.cluster.records[uuid]));
@@ -131,20 +171,28 @@ impl Worker {
         if !planned.is_empty() && !self.prober.is_libvirt_answering() {
             planned.clear();
         }
-        for uuid in planned {
-            let Some(record) = self.local.note(&uuid, restart::claim(volume, keeper, &uuid, &survey.cluster.records[&uuid])).flatten()
-            else {
-                // The record may have changed without a notice.
-                self.epoch = None;
-                continue;
-            };
-            let present = self.local.domains.get(&uuid).cloned();
-            let volume = volume.clone();
-            self.starts.insert(uuid.clone(), std::thread::spawn(move || restart::start(&volume, &uuid, &record, present.as_deref())));
-        }
+        planned
+    }
+
+    /// Claims a planned VM, and starts it on a thread of its own.
+    fn claim_and_start(&mut self, volume: &Volume, uuid: String) {
+        let Some((survey, keeper)) = &mut self.survey else { return };
+        let claimed = restart::claim(volume, keeper, &uuid, &survey.cluster.records[&uuid]);
+        let Some(record) = self.local.note(&uuid, claimed).flatten() else {
+            // The record may have changed without a notice, so the next round must read it again.
+            self.epoch = None;
+            return;
+        };
+        let present = self.local.domains.get(&uuid).cloned();
+        let volume = volume.clone();
+        self.starts.insert(uuid.clone(), std::thread::spawn(move || restart::start(&volume, &uuid, &record, present.as_deref())));
+    }
+
+    /// The upkeep: brings the records up to date with the VMs of this host, and with the reboots of other hosts.
+    fn look_after_records(&mut self, volume: &Volume, is_renewal: bool) -> Result<()> {
+        let Some((survey, keeper)) = &mut self.survey else { return Ok(()) };
         self.local.look_after(volume, keeper, survey, |uuid| self.starts.contains_key(uuid));
-        let rebooted = if is_renewal { doubts::note_reboots(volume, keeper, survey) } else { Ok(()) };
-        announced.and(rebooted)
+        if is_renewal { doubts::note_reboots(volume, keeper, survey) } else { Ok(()) }
     }
 
     fn note_cold_start(&mut self, volume: &Volume) -> Result<()> {

@@ -6,6 +6,6 @@
 
 pub mod manifest;
 pub mod ovf;
-mod text;
+pub mod text;
 pub mod vmdk;
 pub mod xml;

@@ -13,6 +13,9 @@ pub enum Error {
     /// The manifest exceeds [`MAX_BYTES`].
     #[error("it is larger than the limit of {} MiB", MAX_BYTES >> 20)]
     TooLarge,
+    /// The bytes do not match the encoding.
+    #[error(transparent)]
+    Encoding(#[from] text::Error),
     /// The line with this number is damaged, or uses another algorithm.
     #[error("line {0} is not a SHA1, SHA256 or SHA512 checksum")]
     Line(usize),
@@ -62,7 +65,11 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Checksum>, Error> {
     if bytes.len() as u64 > MAX_BYTES {
         return Err(Error::TooLarge);
     }
-    let text = text::decode(bytes).replace("\r\n", "\n");
+    let decoded = text::decode(bytes);
+    if let Some(error) = decoded.error {
+        return Err(error.into());
+    }
+    let text = text::without_padding(&decoded.text).replace("\r\n", "\n");
     let lines = text.split(['\n', '\r']).map(str::trim).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let checksums = lines.map(|(index, line)| parse_line(line).ok_or(Error::Line(index + 1))).collect::<Result<Vec<_>, _>>()?;
     if checksums.is_empty() { Err(Error::Empty) } else { Ok(checksums) }
@@ -72,7 +79,7 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Checksum>, Error> {
 fn parse_line(line: &str) -> Option<Checksum> {
     let is_hex = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let (label, file, digest) = match line.split_once(' ') {
-        Some((digest, file)) if is_hex(digest) => (None, file.strip_prefix([' ', '*']).unwrap_or(file), digest),
+        Some((digest, file)) if is_hex(digest) => (None, file.trim_prefix([' ', '*']), digest),
         _ => {
             let (label, rest) = line.split_once('(')?;
             let (file, digest) = rest.rsplit_once('=')?;
@@ -107,7 +114,8 @@ mod tests {
             format!("{digest}  a (1)=.vmdk"),
         ] {
             assert_eq!(parse(text.as_bytes()).as_ref(), Ok(&wanted), "{text}");
-            assert_eq!(parse(&text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).as_ref(), Ok(&wanted), "{text}");
+            let marked = format!("\u{feff}{}", text.trim_start_matches('\u{feff}'));
+            assert_eq!(parse(&marked.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).as_ref(), Ok(&wanted), "{text}");
         }
     }
 
@@ -117,6 +125,7 @@ mod tests {
         for bad in [format!("SHA1(b)= {}", "0".repeat(39)), format!("SHA3-256(b)= {}", "0".repeat(64)), format!("\0\0{good}")] {
             assert_eq!(parse(format!("{good}{bad}").as_bytes()), Err(Error::Line(2)), "{bad}");
         }
+        assert_eq!(parse(b"SHA1(B\xfcro)").expect_err("no UTF-8").to_string(), "it is not valid UTF-8 at line 1, column 7");
         assert_eq!(parse(&[0; 512]), Err(Error::Empty));
     }
 }

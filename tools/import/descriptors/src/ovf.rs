@@ -21,7 +21,7 @@ pub enum Error {
     /// The XML is damaged or exceeds a limit.
     #[error(transparent)]
     Xml(#[from] xml::Error),
-    /// The text is empty, or is some other XML.
+    /// The text is some other XML.
     #[error("it is damaged or is not an OVF descriptor: it has no Envelope element")]
     NoEnvelope,
     /// The descriptor exceeds [`MAX_DISKS`].
@@ -105,8 +105,8 @@ pub struct Envelope {
 
 /// Whether a file that starts with `head` appears to be an OVF descriptor.
 pub fn is_descriptor(head: &[u8]) -> bool {
-    let head = text::without_utf16(head);
-    let text = String::from_utf8_lossy(head.split(|byte| *byte == 0).next().unwrap_or_default());
+    let head = text::decode(head).text;
+    let text = head.split('\0').next().unwrap_or_default();
     text.trim_start().starts_with('<') && (text.contains("<Envelope") || text.contains(":Envelope"))
 }
 
@@ -231,7 +231,7 @@ fn capacity(disk: Node<'_, '_>, properties: &BTreeMap<String, BTreeSet<&str>>) -
     let mut number = attribute(disk, "capacity").ok_or(UnknownCapacity::Missing)?;
     let mut followed = 0;
     // The value of a property can refer to a property of the enclosing vApp.
-    while let Some(key) = number.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) {
+    while let Some(key) = number.strip_circumfix("${", '}') {
         let mut values = properties.get(key).into_iter().flatten().filter(|value| **value != number);
         followed += 1;
         number = match (values.next(), values.next()) {
@@ -299,10 +299,10 @@ mod tests {
             DESCRIPTOR.replace('"', "'"),
             DESCRIPTOR.replace("envelope/1", "envelope/2").replace("<Disk ", "<ovf:Disk "),
             DESCRIPTOR.replace(" ovf:", " "),
-            DESCRIPTOR.replace(" ovf:", " undeclared:").replace("Info>", "vmw:Info>"),
-            DESCRIPTOR.replace('ü', "&#252;").replace("Disks", "R&D"),
-            DESCRIPTOR.replace("Disks", "<![CDATA[<Disk ovf:fileRef='text'/>]]><!-- <Disk ovf:fileRef='comment'/> -->\u{1b}"),
-            format!("\n{DESCRIPTOR}\0\0\0"),
+            DESCRIPTOR.replace('ü', "&#252;").replace("Disks", "R&amp;D"),
+            DESCRIPTOR.replace("Disks", "<![CDATA[R&D <Disk ovf:fileRef='text'/>]]><!-- <Disk ovf:fileRef='comment'/> -->"),
+            DESCRIPTOR.replace("UTF-8", "utf-16"),
+            format!("{DESCRIPTOR}\0\0\0"),
         ] {
             assert_is_read(text.as_bytes());
         }
@@ -310,14 +310,14 @@ mod tests {
 
     #[test]
     fn other_encodings_are_read() {
-        for bom in ["", "\u{feff}"] {
-            let text = format!("{bom}{DESCRIPTOR}");
-            assert_is_read(text.as_bytes());
-            for order in [u16::to_le_bytes, u16::to_be_bytes] {
-                assert_is_read(&text.encode_utf16().flat_map(order).collect::<Vec<u8>>());
-            }
+        let marked = format!("\u{feff}{DESCRIPTOR}");
+        assert_is_read(marked.as_bytes());
+        for order in [u16::to_le_bytes, u16::to_be_bytes] {
+            assert_is_read(&marked.encode_utf16().flat_map(order).collect::<Vec<u8>>());
         }
-        assert_is_read(&encoding_rs::WINDOWS_1252.encode(DESCRIPTOR).0);
+        assert_is_read(&encoding_rs::WINDOWS_1252.encode(&DESCRIPTOR.replace("UTF-8", "windows-1252")).0);
+        let undeclared = parse(&encoding_rs::WINDOWS_1252.encode(DESCRIPTOR).0).expect_err("a wrong declaration");
+        assert_eq!(undeclared.to_string(), "it is not valid UTF-8 at line 4, column 22");
         assert_is_read(&encoding_rs::GBK.encode(&DESCRIPTOR.replace("UTF-8", "GBK")).0);
     }
 
@@ -325,16 +325,21 @@ mod tests {
     fn damage_and_limits_are_named() {
         let attributes: String = (0..300).map(|n| format!(" a{n}=''")).collect();
         for (text, wanted) in [
-            (String::new(), "no Envelope"),
-            ("\0".repeat(4096), "no Envelope"),
-            (DESCRIPTOR.replace("</Envelope>", ""), "not well-formed"),
-            (DESCRIPTOR.replace("<Info>Disks</Info>", "\0\0\0\0"), "NUL bytes"),
-            (format!("<!DOCTYPE a [<!ENTITY b 'c'>]>{DESCRIPTOR}"), "not well-formed"),
+            ("<html/>".into(), "no Envelope"),
+            (String::new(), "line 1, column 1: the document does not have a root node"),
+            ("\0".repeat(4096), "line 1, column 1: the document does not have a root node"),
+            (DESCRIPTOR.replace("</Envelope>\n", ""), "not well-formed XML at line 11, column 1"),
+            (DESCRIPTOR.replace("Disks", "R&D"), "line 7, column 23: malformed entity reference"),
+            (DESCRIPTOR.replace("Disks", "\u{1b}"), "line 7, column 22: a non-XML character"),
+            (DESCRIPTOR.replace("Info>", "vmw:Info>"), "line 7, column 17: an unknown namespace prefix 'vmw'"),
+            (DESCRIPTOR.replace("UTF-8", "windows-1252"), "contains UTF-8 at line 4, column 22"),
+            (DESCRIPTOR.replace("<Info>Disks</Info>", "\0\0\0\0"), "NUL bytes at line 7, column 16"),
+            (DESCRIPTOR.replace("<Envelope", "<!DOCTYPE a [<!ENTITY b 'c'>]><Envelope"), "line 2, column 1: XML with DTD"),
             (" ".repeat(xml::MAX_BYTES as usize + 1), "limit of 16 MiB"),
             ("<a b='/>'><!-- </a> -->".repeat(1000), "100 levels"),
             ("<a/>".repeat(xml::MAX_ELEMENTS + 1), "200000 elements"),
             (format!("<a{attributes}/>"), "256 attributes"),
-            ("<Disk capacity='1'/>".repeat(MAX_DISKS + 1), "4096 disks"),
+            (format!("<Envelope>{}</Envelope>", "<Disk capacity='1'/>".repeat(MAX_DISKS + 1)), "4096 disks"),
             (DESCRIPTOR.replace("file2", "file1"), "'file1' twice"),
             (DESCRIPTOR.replace("fileRef=\"file1", "fileRef=\"file3"), "the file 'file3'"),
             (DESCRIPTOR.replace("parentRef=\"system", "parentRef=\"base"), "the parent 'base'"),

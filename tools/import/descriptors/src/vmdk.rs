@@ -2,8 +2,8 @@
 //!
 //! Every way of importing a VMDK asks [`Descriptor::judge`], so a disk gets the same verdict from a file, a package, a URL and a datastore.
 
-use crate::text;
-use std::{borrow::Cow, collections::BTreeMap};
+use crate::text::{self, Position};
+use std::collections::BTreeMap;
 
 /// The usual first line of a descriptor.
 pub const FIRST_LINE: &[u8] = b"# Disk DescriptorFile";
@@ -35,7 +35,10 @@ pub enum Obstacle {
     TooManyExtents,
     /// The descriptor is damaged in this way.
     #[error("is a damaged VMDK descriptor: {0}; copy it again")]
-    Damaged(&'static str),
+    Damaged(String),
+    /// The bytes of the descriptor do not match the encoding that it declares, so its file names are uncertain.
+    #[error("is a VMDK descriptor in the wrong encoding: {0}; correct its line 'encoding=', or copy it again")]
+    Encoding(text::Error),
     /// The data is useless without a key that VMware keeps.
     #[error("is encrypted by VMware; decrypt the VM there first (in vSphere, assign it a storage policy without encryption)")]
     Encrypted,
@@ -103,16 +106,11 @@ pub fn extents(text: &str) -> Vec<Extent> {
     text.split(['\n', '\r']).filter_map(Extent::parse).collect()
 }
 
-/// Converts a descriptor that an editor has saved as UTF-16 or with a byte order mark to UTF-8. Any other descriptor is returned unchanged.
-pub fn without_utf16(bytes: &[u8]) -> Cow<'_, [u8]> {
-    text::without_utf16(bytes)
-}
-
 /// Whether a file that starts with `head` is a descriptor. Unlike the probe of qemu-img, this does not depend on the version.
 pub fn is_descriptor(head: &[u8]) -> bool {
     let starts_with = |line: &[u8], start: &[u8]| line.get(..start.len()).is_some_and(|found| found.eq_ignore_ascii_case(start));
-    let head = text::without_utf16(head);
-    let text = head.split(|byte| *byte == 0).next().unwrap_or_default();
+    let head = text::decode(head).text;
+    let text = head.as_bytes().split(|byte| *byte == 0).next().unwrap_or_default();
     let lines = text.split(|byte| matches!(byte, b'\n' | b'\r')).map(<[u8]>::trim_ascii);
     let is_binary = |line: &[u8]| line.iter().any(|byte| byte.is_ascii_control() && *byte != b'\t');
     lines.take_while(|line| !is_binary(line)).any(|line| starts_with(line, FIRST_LINE) || starts_with(line, b"createType"))
@@ -128,15 +126,22 @@ pub struct Descriptor {
     /// The descriptor is part of a sparse extent, which holds the data whatever the descriptor says about other files.
     is_embedded: bool,
     is_too_large: bool,
-    is_zeroed: bool,
+    encoding_error: Option<text::Error>,
+    /// The first NUL byte, if more text follows it.
+    zeroed_at: Option<Position>,
+    /// The first extent line without a valid size, file or offset.
+    invalid_extent_at: Option<Position>,
 }
 
 impl Descriptor {
     /// Parses a descriptor file. Pass at least one byte more than [`MAX_BYTES`] if the file has that many.
     pub fn parse(bytes: &[u8]) -> Self {
-        let text = text::decode(&bytes[..bytes.len().min(MAX_BYTES as usize)]);
+        let decoded = text::decode(&bytes[..bytes.len().min(MAX_BYTES as usize)]);
+        // Old VMware products and qemu-img declare no encoding, and write a file name as whatever bytes it has.
+        let encoding_error = if decoded.encoding.is_some() { decoded.error } else { None };
+        let text = text::without_padding(&decoded.text);
         // qemu-img stops at a NUL byte. VMware pads a descriptor with them, and can leave a line break after the padding.
-        let (text, rest) = text.split_once('\0').unwrap_or((&text, ""));
+        let (text, rest) = text.split_once('\0').unwrap_or((text, ""));
         let mut values = BTreeMap::<String, Vec<String>>::new();
         for line in text.split(['\n', '\r']).map(str::trim).filter(|line| !line.starts_with('#') && Extent::parse(line).is_none()) {
             let Some((key, value)) = line.split_once('=') else { continue };
@@ -147,7 +152,16 @@ impl Descriptor {
             }
         }
         let is_zeroed = rest.contains(|c: char| c != '\0' && !c.is_whitespace());
-        Self { extents: extents(text), values, is_embedded: false, is_too_large: bytes.len() as u64 > MAX_BYTES, is_zeroed }
+        let invalid_extent = text.split(['\n', '\r']).find(|line| Extent::parse(line).is_some_and(|extent| extent.bytes == 0));
+        Self {
+            extents: extents(text),
+            values,
+            is_embedded: false,
+            is_too_large: bytes.len() as u64 > MAX_BYTES,
+            encoding_error,
+            zeroed_at: is_zeroed.then(|| Position::after(text)),
+            invalid_extent_at: invalid_extent.and_then(|line| text.substr_range(line)).map(|line| Position::after(&text[..line.start])),
+        }
     }
 
     /// Finds the descriptor of the image that starts with `head`: the file itself, or the text that a sparse extent embeds.
@@ -181,6 +195,11 @@ impl Descriptor {
     /// The content ID that the parent had when this disk was created from it.
     pub fn parent_content_id(&self) -> Option<u32> {
         u32::from_str_radix(self.values("parentcid").next()?, 16).ok().filter(|id| *id != u32::MAX)
+    }
+
+    /// The UUID of the disk, as VMware writes it: `60 00 C2 9a ...`.
+    pub fn uuid(&self) -> Option<&str> {
+        self.values("ddb.uuid").last()
     }
 
     /// Whether the disk contains only the changes to a parent.
@@ -229,12 +248,14 @@ impl Descriptor {
             Err(Obstacle::Filter(filter.chars().take(64).collect()))
         } else if let Some(version) = self.values("version").find(|version| !VERSIONS.contains(version)) {
             Err(Obstacle::Version(version.chars().take(64).collect()))
-        } else if self.is_zeroed {
-            Err(Obstacle::Damaged("it contains NUL bytes"))
+        } else if let Some(position) = self.zeroed_at {
+            Err(Obstacle::Damaged(format!("it contains NUL bytes at {position}")))
+        } else if let Some(error) = &self.encoding_error {
+            Err(Obstacle::Encoding(error.clone()))
         } else if self.extents.is_empty() {
-            Err(Obstacle::Damaged("it lists no extents"))
-        } else if self.extents.iter().any(|extent| extent.bytes == 0) {
-            Err(Obstacle::Damaged("an extent line has no valid size, file or offset"))
+            Err(Obstacle::Damaged("it lists no extents".into()))
+        } else if let Some(position) = self.invalid_extent_at {
+            Err(Obstacle::Damaged(format!("the extent at {position} has no valid size, file or offset")))
         } else {
             Ok(())
         }
@@ -283,16 +304,29 @@ mod tests {
             ("version=1", "version=9", Err(Obstacle::Version("9".into()))),
             ("#DDB", &many_extents, Err(Obstacle::TooManyExtents)),
             ("#DDB", &long_comment, Err(Obstacle::TooLarge)),
-            ("#DDB", "\0\0RW 1 ZERO", Err(Obstacle::Damaged("it contains NUL bytes"))),
-            ("RW 8", "# 8", Err(Obstacle::Damaged("it lists no extents"))),
-            ("RW 8", "RW 8x", Err(Obstacle::Damaged("an extent line has no valid size, file or offset"))),
+            ("#DDB", "\0\0RW 1 ZERO", Err(Obstacle::Damaged("it contains NUL bytes at line 7, column 1".into()))),
+            ("RW 8", "# 8", Err(Obstacle::Damaged("it lists no extents".into()))),
+            ("RW 8", "RW 8x", Err(Obstacle::Damaged("the extent at line 6, column 1 has no valid size, file or offset".into()))),
         ] {
             let text = PLAIN.replace(from, to);
-            let utf16: Vec<u8> = text.replace('\n', "\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let utf16: Vec<u8> = format!("\u{feff}{text}").replace('\n', "\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
             for bytes in [text.as_bytes(), &utf16] {
                 assert_eq!(Descriptor::of_image(bytes).expect("a descriptor").judge(), wanted, "{from}");
             }
         }
+    }
+
+    #[test]
+    fn only_a_declared_encoding_must_match() {
+        let text = |declaration: &str| PLAIN.replace("a-flat", "Büro-flat").replace("#DDB", declaration);
+        let verdict = |bytes: &[u8]| Descriptor::parse(bytes).judge();
+        let in_windows_1252 = |declaration: &str| verdict(&encoding_rs::WINDOWS_1252.encode(&text(declaration)).0);
+        let position = Position { line: 6, column: 13 };
+        assert_eq!(in_windows_1252(""), Ok(()));
+        assert_eq!(in_windows_1252("encoding=\"windows-1252\""), Ok(()));
+        assert_eq!(in_windows_1252("encoding=\"UTF-8\""), Err(Obstacle::Encoding(text::Error::Invalid("UTF-8", position))));
+        let converted = text("encoding=\"windows-1252\"");
+        assert_eq!(verdict(converted.as_bytes()), Err(Obstacle::Encoding(text::Error::Misdeclared("windows-1252", position))));
     }
 
     #[test]

@@ -1,8 +1,6 @@
 //! Parses the XML of an OVF descriptor within fixed limits.
-//!
-//! Descriptors are often edited by hand or by scripts. Faults that leave their meaning clear are therefore repaired before parsing.
 
-use crate::text;
+use crate::text::{self, Position};
 use roxmltree::{Document, ParsingOptions};
 
 /// The largest descriptor. Those of big appliances have about 500 KiB.
@@ -14,7 +12,6 @@ pub const MAX_ELEMENTS: usize = 200_000;
 /// The most attributes of one element. The parser compares them pairwise, and so it does with namespaces.
 const MAX_ATTRIBUTES: usize = 256;
 const MAX_NAMESPACES_IN_SCOPE: usize = 64;
-const MAX_UNDECLARED_PREFIXES: usize = 16;
 /// Markup that contains no elements, with its terminator.
 const OPAQUE_MARKUP: [(&str, &str); 3] = [("<!--", "-->"), ("<![CDATA[", "]]>"), ("<?", "?>")];
 
@@ -32,56 +29,55 @@ pub enum Error {
         /// What was counted.
         what: &'static str,
     },
-    /// Part of the text was overwritten with zeros.
-    #[error("it is damaged: it contains NUL bytes")]
-    Zeroed,
+    /// The bytes do not match the encoding.
+    #[error(transparent)]
+    Encoding(#[from] text::Error),
+    /// Part of the text was overwritten with zeros, or it is in UTF-16 without a byte order mark.
+    #[error("it is damaged: it contains NUL bytes at {0}")]
+    Zeroed(Position),
     /// The parser rejected the text.
-    #[error("it is not well-formed XML: {0}")]
-    Malformed(roxmltree::Error),
+    #[error("it is not well-formed XML at {position}: {cause}")]
+    Malformed {
+        /// Where the parser stopped.
+        position: Position,
+        /// What it found there.
+        cause: String,
+    },
 }
 
 fn require_at_most(count: usize, limit: usize, what: &'static str) -> Result<(), Error> {
     if count > limit { Err(Error::Limit { limit, what }) } else { Ok(()) }
 }
 
-/// Parses `bytes` and passes the document to `read`. The document has an extra root element, which declares any namespace prefixes that the
-/// text forgot to declare.
+/// Parses `bytes` and passes the document to `read`.
 pub(crate) fn parse<T>(bytes: &[u8], read: impl FnOnce(&Document<'_>) -> T) -> Result<T, Error> {
     if bytes.len() as u64 > MAX_BYTES {
         return Err(Error::TooLarge);
     }
-    let text = text::decode(bytes);
-    if text.contains('\0') {
-        return Err(Error::Zeroed);
+    let decoded = text::decode(bytes);
+    if let Some(error) = decoded.error {
+        return Err(error.into());
     }
-    let text = escape_ampersands(&text.replace(|c: char| c.is_ascii_control() && !matches!(c, '\t' | '\n' | '\r'), " "));
-    let after_declaration = text.trim_start().strip_prefix("<?xml").and_then(|rest| rest.split_once("?>"));
-    let body = after_declaration.map_or(&*text, |(_, body)| body);
-    check_limits(body)?;
-    let mut declarations = String::new();
-    for _ in 0..=MAX_UNDECLARED_PREFIXES {
-        let wrapped = format!("<document{declarations}>{body}</document>");
-        // Text and comments are nodes too.
-        let options = ParsingOptions { nodes_limit: 5 * MAX_ELEMENTS as u32, ..ParsingOptions::default() };
-        match Document::parse_with_options(&wrapped, options) {
-            Ok(document) => return Ok(read(&document)),
-            Err(roxmltree::Error::UnknownNamespace(prefix, _)) => declarations += &format!(" xmlns:{prefix}='urn:undeclared:{prefix}'"),
-            Err(error) => return Err(Error::Malformed(error)),
-        };
+    let text = text::without_padding(&decoded.text);
+    if let Some((start, _)) = text.split_once('\0') {
+        return Err(Error::Zeroed(Position::after(start)));
     }
-    Err(Error::Limit { limit: MAX_UNDECLARED_PREFIXES, what: "undeclared namespace prefixes" })
+    check_limits(text)?;
+    // Text and comments are nodes too.
+    let options = ParsingOptions { nodes_limit: 5 * MAX_ELEMENTS as u32, ..ParsingOptions::default() };
+    let document = Document::parse_with_options(text, options).map_err(|error| malformed(&error, text))?;
+    Ok(read(&document))
 }
 
-/// Escapes each ampersand that does not start a reference, as in `R&D`.
-fn escape_ampersands(text: &str) -> String {
-    let mut parts = text.split('&');
-    let mut escaped = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let is_reference = ["amp;", "lt;", "gt;", "quot;", "apos;", "#"].iter().any(|name| part.starts_with(name));
-        escaped += if is_reference { "&" } else { "&amp;" };
-        escaped += part;
-    }
-    escaped
+/// Words an error of the parser with its line and column. The parser itself has no position for a DTD or a premature end.
+fn malformed(error: &roxmltree::Error, text: &str) -> Error {
+    use roxmltree::Error::{DtdDetected, NoRootNode, UnclosedRootNode, UnexpectedEndOfStream};
+    let position = match error {
+        NoRootNode | UnclosedRootNode | UnexpectedEndOfStream => Position::after(text),
+        DtdDetected => Position::after(text.split("<!DOCTYPE").next().unwrap_or_default()),
+        _ => Position { line: error.pos().row as usize, column: error.pos().col as usize },
+    };
+    Error::Malformed { position, cause: error.to_string().replace(&format!(" at {}", error.pos()), "") }
 }
 
 /// Scans the tags without recursion. Syntax errors are left to the parser, which stops at the first one.

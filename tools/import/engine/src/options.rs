@@ -19,6 +19,8 @@ pub struct ImageOptions {
     pub only: Vec<String>,
     /// Whether a failed check of a package is only a warning.
     pub no_verify: bool,
+    /// Whether to import a file although a newer one is based on it.
+    pub ignores_overlays: bool,
     /// Whether to replace an existing image that is not in use.
     pub force: bool,
 }

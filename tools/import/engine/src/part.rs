@@ -6,10 +6,16 @@
 
 use anyhow::{Context, Result, ensure};
 use luna_client::file_flags::require_unprotected;
+use luna_client::images::lost_writes;
+use luna_client::rights::{self, PRIVATE_MODE, Rights};
+use luna_client::snapshots::source::look_up;
 use luna_client::snapshots::users;
 use luna_client::temporary::{Unfinished, is_own, take_left};
 use luna_client::{daemon, mounts};
-use luna_format::{acl, attribute::IMPORT_SOURCE};
+use luna_format::{
+    acl,
+    attribute::{IMPORT_SOURCE, LOST_WRITES},
+};
 use rustix::{
     fs::{CWD, FlockOperation, RenameFlags, XattrFlags, flock},
     io::Errno,
@@ -17,12 +23,9 @@ use rustix::{
 use siphasher::sip::SipHasher13;
 use std::{
     ffi::OsStr,
-    fs::{File, Permissions},
+    fs::File,
     io::ErrorKind,
-    os::unix::{
-        ffi::OsStrExt,
-        fs::{MetadataExt, PermissionsExt},
-    },
+    os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::Path,
     time::{Duration, Instant},
 };
@@ -94,15 +97,18 @@ pub(super) fn require_unused(disk: &Path) -> Result<File> {
 pub(super) fn lock_if_unused(disk: &Path) -> Result<Option<File>> {
     require_unprotected(disk)?;
     // Idle attachments do not count. The reports below may still list those that this removes.
-    let users = (!users::is_daemon_too_old(disk)).then(|| users::find(disk, true)).transpose();
-    let users = users.with_context(|| format!("cannot replace {}", disk.display()))?;
+    let users = users::find(disk, true).with_context(|| format!("cannot replace {}", disk.display()))?;
     // The report of a host that does not answer may be older than its VM.
-    if users.as_ref().is_some_and(|users| !users.unknown_hosts.is_empty()) {
+    if !users.unknown_hosts.is_empty() {
         return Ok(None);
     }
-    let is_closed = users.is_some_and(|users| !users.is_open_here && !users.is_open_elsewhere);
+    let is_closed = !users.is_open_here && !users.is_open_elsewhere;
     // Open read-only, or this handle would count as a writer below.
-    let file = File::open(disk).with_context(|| format!("cannot replace {}", disk.display()))?;
+    let file = match File::open(disk) {
+        // An image with lost writes cannot be opened, and a new import is its remedy.
+        Err(_) if is_closed && lost_writes::is_marked(disk) => return Ok(Some(File::from(look_up(disk)?))),
+        opened => opened.with_context(|| format!("cannot replace {}", disk.display()))?,
+    };
     let is_free = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();
     let mount = mounts::above(disk)?.with_context(|| format!("{} is no longer on a Luna mount", disk.display()))?;
     let all = daemon::disks(&mount.dir)?;
@@ -111,26 +117,22 @@ pub(super) fn lock_if_unused(disk: &Path) -> Result<Option<File>> {
     Ok((is_free && !is_open).then_some(file))
 }
 
-/// Creates an empty temporary file for the image `disk`.
+/// Creates an empty and private temporary file for the image `disk`.
 pub(super) fn create(disk: &Path) -> Result<Unfinished> {
     let path = disk.with_file_name(OsStr::from_bytes(&[prefix(disk), format!("{:08x}", fastrand::u32(..)).into_bytes()].concat()));
-    // The replacement of an image stays private until `publish` gives it the permissions of that image.
-    let mode = if disk.exists() { 0o600 } else { 0o666 };
-    let made = Unfinished::create(path.clone(), mode).with_context(|| format!("cannot create {}", path.display()))?;
-    made.with_context(|| format!("another import of {} has just started", disk.display()))
+    let made = Unfinished::create(path.clone(), PRIVATE_MODE).with_context(|| format!("cannot create {}", path.display()))?;
+    let part = made.with_context(|| format!("another import of {} has just started", disk.display()))?;
+    rights::remove_acl(&path).with_context(|| format!("cannot create {}", path.display()))?;
+    Ok(part)
 }
 
 /// Syncs the temporary file and renames it to `disk`. Returns the allocated bytes.
-pub(super) fn publish(part: &Unfinished, disk: &Path, replace: bool) -> Result<u64> {
-    if replace && let Ok(old) = disk.metadata() {
-        std::os::unix::fs::fchown(&part.file, Some(old.uid()), Some(old.gid()))?;
-        // The file may have inherited an ACL from its directory.
-        match rustix::fs::fremovexattr(&part.file, acl::ACCESS) {
-            Ok(()) | Err(Errno::NODATA | Errno::NOTSUP) => {}
-            Err(e) => return Err(e).with_context(|| format!("cannot remove the ACL of {}", part.path().display())),
-        }
-        part.file.set_permissions(Permissions::from_mode(old.mode() & 0o7777))?;
+///
+/// A new image stays private. One that replaces another gets its rights, but admits nobody who could not read all `sources`.
+pub(super) fn publish(part: &Unfinished, disk: &Path, replace: bool, sources: &[Rights]) -> Result<u64> {
+    if replace && disk.exists() {
         copy_attributes(disk, &part.file).with_context(|| format!("cannot copy the extended attributes of {}", disk.display()))?;
+        Rights::of(disk)?.for_content_of(sources, disk).give_to(&part.file)?;
     }
     part.file.sync_all()?;
     // After the rename, the temporary name is gone, so dropping `part` removes nothing.
@@ -145,13 +147,14 @@ pub(super) fn publish(part: &Unfinished, disk: &Path, replace: bool) -> Result<u
     Ok(part.file.metadata()?.blocks() * 512)
 }
 
-/// Copies the extended attributes, which hold the image's QoS limits, its ACL, and whether VMs share it. The recorded source describes
-/// the old data, so it is not copied.
+/// Copies the extended attributes, which hold the image's QoS limits, and whether VMs share it. The recorded source and the mark
+/// of lost writes describe the old data, so they are not copied.
 fn copy_attributes(old: &Path, new: &File) -> rustix::io::Result<()> {
+    let skipped = [IMPORT_SOURCE.as_bytes(), LOST_WRITES.as_bytes(), acl::ACCESS];
     let mut names = vec![0; 64 << 10];
     let mut value = vec![0; 64 << 10];
     let len = rustix::fs::listxattr(old, &mut names[..])?;
-    for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != IMPORT_SOURCE.as_bytes()) {
+    for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty() && !skipped.contains(name)) {
         let len = match rustix::fs::getxattr(old, name, &mut value[..]) {
             // The attribute was removed after it was listed.
             Err(Errno::NODATA) => continue,

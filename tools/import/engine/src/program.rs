@@ -4,7 +4,7 @@ use anyhow::Result;
 use std::{
     io::ErrorKind,
     path::Path,
-    process::{Command, Output, Stdio},
+    process::{Child, Command, Output, Stdio},
 };
 
 /// This program exists only on Proxmox VE.
@@ -15,12 +15,17 @@ pub(super) const OPEN_FILES_ADVICE: &str = "raise the limit of open files with '
 /// Builds a command that is killed when this process exits for any reason. Pass the output file as its stdin, so that the file stays locked
 /// for as long as the child runs.
 pub(super) fn with_parent(program: &str) -> Command {
-    if !["/usr/bin/setpriv", "/bin/setpriv"].iter().any(|path| Path::new(path).exists()) {
-        return Command::new(program);
-    }
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", program]);
     command
+}
+
+/// Starts a command of [`with_parent`], with pipes for its output. If the program itself is missing, the child exits with status 127.
+pub(super) fn start(command: &mut Command) -> Result<Child> {
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(|e| match e.kind() {
+        ErrorKind::NotFound => anyhow::anyhow!("luna import needs setpriv; install it (package util-linux)"),
+        _ => anyhow::anyhow!("cannot run setpriv: {e}"),
+    })
 }
 
 pub(super) fn qemu_img(args: &[&str]) -> Result<Output> {

@@ -46,7 +46,7 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
         return Ok(());
     }
     let wanted = extents(&String::from_utf8_lossy(&text));
-    let found = info["format-specific"]["data"]["extents"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let found = info["format-specific"]["data"]["extents"].as_array().map_or_default(Vec::as_slice);
     let size = |extent: &Value| extent["virtual-size"].as_u64().unwrap_or(0);
     // the last sparse file may end with a whole grain
     let is_longer = |n: usize| n + 1 == wanted.len() && !wanted[n].is_flat() && size(&found[n]) > wanted[n].bytes;
@@ -96,8 +96,8 @@ mod tests {
 
     #[test]
     fn what_qemu_img_misreads_is_refused() {
-        let dir = std::env::temp_dir().join(format!("luna-vmdk-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("a directory");
+        let temporary = tempfile::tempdir().expect("a directory");
+        let dir = temporary.path();
         let text = dir.join("web.vmdk");
         let data = dir.join("flat");
         File::create(&data).and_then(|f| f.set_len(12 * SECTOR)).expect("a file");
@@ -105,7 +105,7 @@ mod tests {
             std::fs::write(&text, format!("# Disk DescriptorFile\nversion=1\n{lines}")).expect("a file");
             let extents: Vec<Value> = sizes.iter().map(|s| json!({ "virtual-size": s * SECTOR, "filename": data })).collect();
             let info = json!({ "format": "vmdk", "format-specific": { "data": { "extents": extents } } });
-            check("web.vmdk", &text, &info).err().map(|e| e.to_string()).unwrap_or_default()
+            check("web.vmdk", &text, &info).err().map_or_default(|e| e.to_string())
         };
         assert_eq!(refusal("RW 4 FLAT \"flat\" 0\nRW 8 FLAT \"flat\" 4\n", &[4, 8]), "");
         assert_eq!(refusal("RW 128 SPARSE \"a\"\nRW 130 SPARSE \"b\"\n", &[128, 256]), "");
@@ -118,6 +118,5 @@ mod tests {
             assert!(refusal(lines, sizes).contains("but qemu-img reads"), "{lines}");
         }
         assert!(refusal("RW 4 FLAT \"flat\" 0\nRW 8 FLAT \"flat\" 5\n", &[4, 8]).contains("is incomplete"));
-        std::fs::remove_dir_all(&dir).expect("removes the directory");
     }
 }

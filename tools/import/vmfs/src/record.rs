@@ -73,7 +73,7 @@ impl Record {
         let low = self.number(offset, 4);
         let high = self.number(offset + 4, 4);
         let random = self.number(offset + 8, 2);
-        let mac: String = self.bytes[offset + 10..offset + 16].iter().map(|byte| format!("{byte:02x}")).collect();
+        let mac = hex::encode(&self.bytes[offset + 10..offset + 16]);
         format!("{low:08x}-{high:08x}-{random:04x}-{mac}")
     }
 }

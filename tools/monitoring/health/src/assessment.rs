@@ -2,9 +2,11 @@
 
 use super::boot;
 use super::ha::Ha;
+use super::next_start;
 use super::protection::Protection;
 use super::replication::{self, query::Readings, sets::Replication};
 use super::verdict::{self, Health, Problem};
+use crate::metrics::Sample;
 use anyhow::{Error, Result};
 use luna_client::absence::Absence;
 use luna_client::daemon;
@@ -134,13 +136,13 @@ impl Serialize for Assessment {
 }
 
 /// The metrics of the mount on `dir`, whose daemon has replied `status`.
-pub fn metrics(dir: &Path, status: Reply<Status>) -> Result<String> {
+pub fn metrics(dir: &Path, status: Reply<Status>) -> Result<Sample> {
     let disks = daemon::disks(dir)?;
     // High availability, protection and replication have metrics of their own.
-    let (health_at_boot, _) = verdict::worst_first(boot::lacking_logins(dir, &status));
+    let (health_at_boot, _) = verdict::worst_first(at_next_boot(dir, &status));
     let health = judged(&status, &dir.display().to_string()).0.max(health_at_boot) as u8;
     let readings = replication::query::of(dir, &status);
-    Ok(crate::metrics::text(status.fields, disks, readings, health))
+    Ok(Sample { status: status.fields, disks, readings, health })
 }
 
 /// The judgement of a reply of the daemon of `dir`.
@@ -163,11 +165,15 @@ pub fn judged_with(dir: &Path, status: &Reply<Status>, readings: &Readings) -> (
 /// The problems that the daemon knows nothing of.
 pub(crate) fn problems_in(readings: &Readings, dir: &Path, status: &Status) -> Vec<Problem> {
     let mut problems = readings.lost_writes.problems(dir);
-    problems.extend(boot::lacking_logins(dir, status));
+    problems.extend(at_next_boot(dir, status));
     problems.extend(readings.ha.problems(dir));
     problems.extend(readings.protection.problems(dir));
     problems.extend(replication::problems::find(&readings.replication));
     problems
+}
+
+fn at_next_boot(dir: &Path, status: &Status) -> Vec<Problem> {
+    boot::lacking_logins(dir, status).into_iter().chain(next_start::problems(dir, status)).collect()
 }
 
 /// Reads the state from the LUN, without a daemon.
@@ -196,11 +202,11 @@ fn from_lun(target: &str) -> Result<Status> {
         let beat = beats.iter().find(|(s, _)| *s == slot).map(|(_, b)| b);
         members.push(Member {
             slot,
-            name: beat.map(|b| untext(&b.name)).unwrap_or_default(),
+            name: beat.map_or_default(|b| untext(&b.name)),
             incarnation: state.incarnation,
             state: slots::slot_state(state.state).into(),
             silent: matches!(state.state, SLOT_MEMBER | SLOT_JOINED) && !live.contains_key(&slot),
-            addr: beat.map(|b| untext(&b.addresses[0])).unwrap_or_default(),
+            addr: beat.map_or_default(|b| untext(&b.addresses[0])),
             ..Member::default()
         });
     }

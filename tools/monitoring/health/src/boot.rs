@@ -36,7 +36,7 @@ pub fn not_mounted(entry: &FstabEntry) -> Problem {
 /// A volume that was mounted by hand is not expected after a reboot.
 pub(crate) fn lacking_logins(dir: &Path, status: &Status) -> Vec<Problem> {
     let host = Host::this();
-    let luns = Vec::from_iter(status.volume.addresses().into_iter().filter(|lun| lun.starts_with("/dev/")));
+    let luns = Vec::from_iter(status.volume.luns.iter().filter(|lun| lun.starts_with("/dev/")).cloned());
     if luns.is_empty() || status.standalone.is_some() {
         return Vec::new();
     }

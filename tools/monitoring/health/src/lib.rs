@@ -13,6 +13,7 @@ pub mod ha;
 pub mod kinds;
 pub mod lost_writes;
 pub mod metrics;
+pub mod next_start;
 pub mod protection;
 pub mod replication;
 pub mod verdict;

@@ -1,16 +1,15 @@
-//! The files that have lost buffered data, as the daemon lists them in an attribute of the volume's root directory.
+//! The files that are marked as damaged, as the daemon lists them in an attribute of the volume's root directory.
 
 use crate::kinds::Kind;
 use crate::verdict::{Health, Problem};
 use luna_control::paste;
-use luna_format::attribute::{FILES_WITH_LOST_WRITES, LOST_WRITES};
-use rustix::io::Errno;
+use luna_format::attribute::{FILES_WITH_LOST_WRITES, LOST_WRITES, UNLISTED_FILES};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
 /// The kernel's limit for the value of an attribute.
 const XATTR_SIZE_MAX: usize = 64 << 10;
-const CAUSE: &str = "the LUN rejected data whose write had already succeeded";
+const CAUSE: &str = "the LUN rejected data whose write had already succeeded, or a repair has found it damaged";
 
 /// A file that lacks data whose write had succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -59,8 +58,6 @@ pub(crate) fn read(root: &Path) -> std::io::Result<Vec<IncompleteFile>> {
     let mut value = vec![0; XATTR_SIZE_MAX];
     match rustix::fs::getxattr(root, FILES_WITH_LOST_WRITES, &mut value[..]) {
         Ok(len) => Ok(parse(&String::from_utf8_lossy(&value[..len]), root)),
-        // The daemon is older than release 0.7.0.
-        Err(Errno::NODATA) => Ok(Vec::new()),
         Err(errno) => Err(errno.into()),
     }
 }
@@ -75,12 +72,26 @@ fn parse(value: &str, root: &Path) -> Vec<IncompleteFile> {
 
 impl IncompleteFile {
     fn problem(&self, dir: &Path) -> Problem {
+        if self.inode == UNLISTED_FILES {
+            let why = format!("more files may be incomplete, because {CAUSE}");
+            let action = format!(
+                "deal with the named files, and run this command again until it names no more. To list them all, run: getfattr -R -P \
+                 --absolute-names -n {LOST_WRITES} {} 2>/dev/null",
+                paste::path(dir)
+            );
+            return Problem { kind: Kind::LostWrites, health: Health::Degraded, why, action };
+        }
         let (subject, argument) = match &self.path {
             Some(path) => (paste::path(path), paste::path(path)),
             None => (format!("the file with inode {}", self.inode), format!("\"$(find {} -inum {})\"", paste::path(dir), self.inode)),
         };
         let why = format!("{subject} is incomplete, because {CAUSE}");
-        let action = format!("copy it again from its source, or delete it. To keep it as it is, run: setfattr -x {LOST_WRITES} {argument}");
+        let remedy = if argument.contains("@before-") {
+            "it is the content that a rollback or a restore has replaced, so delete it"
+        } else {
+            "copy or restore it again, or delete it"
+        };
+        let action = format!("{remedy}. To use it as it is, run: setfattr -x {LOST_WRITES} {argument}");
         Problem { kind: Kind::LostWrites, health: Health::Degraded, why, action }
     }
 }

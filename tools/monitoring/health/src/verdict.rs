@@ -4,11 +4,11 @@
 
 pub use crate::kinds::Kind;
 use luna_client::duration::outage;
-use luna_client::earlier_daemons::withdrawal_cause;
 use luna_client::fstab;
 use luna_client::local_time;
 use luna_client::paste::word;
 use luna_client::size::human;
+use luna_control::release::{self, PREVIOUS_RELEASE};
 use luna_control::state::{FenceState, HostState, Link, MemberState};
 use luna_control::status::{Conflict, LackingPaths, LostHost, Member, SilentLun, Status};
 use luna_format::attribute::SHARED;
@@ -75,6 +75,7 @@ const MIN_BYPASS_PERCENT: u8 = 40;
 pub fn judge(r: &Status, target: &str) -> (Health, Vec<Problem>) {
     let mut all = without_links(r, target);
     all.extend(links(r));
+    all.extend(unsupported_hosts(r));
     all.extend(pending_upgrade(r, target, env!("CARGO_PKG_VERSION")));
     worst_first(all)
 }
@@ -132,15 +133,28 @@ fn standalone(r: &Status, target: &str) -> Vec<Problem> {
 
 /// Installing a package leaves the daemons running, so a fix has no effect until they are restarted.
 fn pending_upgrade(status: &Status, target: &str, installed: &str) -> Vec<Problem> {
-    let numbers = |version: &str| version.split(['.', '-', '+']).take(3).map(|number| number.parse().ok()).collect::<Option<Vec<u64>>>();
-    let is_older = numbers(&status.version).is_some_and(|running| Some(running) < numbers(installed));
-    if !is_older || status.state != HostState::Member {
+    let can_be_restarted = status.state == HostState::Member && !release::is_unsupported(&status.version);
+    if !can_be_restarted || !release::is_before(&status.version, installed) {
         return Vec::new();
     }
     let why = format!("Luna {installed} is installed, but this mount still runs {}", status.version);
     let action =
         format!("run 'luna restart {}', or migrate the VMs of this host, then unmount the volume and mount it again", word(target));
     problem(Kind::UpgradePending, Health::Ok, why, action)
+}
+
+/// Heartbeats do not tell the releases with the same feature level apart, so such a host cannot be kept out.
+fn unsupported_hosts(status: &Status) -> Vec<Problem> {
+    let is_unsupported = |member: &&Member| member.version.as_deref().is_some_and(release::is_unsupported);
+    let hosts = Vec::from_iter(status.members.iter().filter(is_unsupported).map(|member| member.name.as_str()));
+    if hosts.is_empty() {
+        return Vec::new();
+    }
+    let why = format!("the volume is mounted with a release before {PREVIOUS_RELEASE} on {}", hosts.join(" and "));
+    let action = format!(
+        "upgrade that daemon to {PREVIOUS_RELEASE} first, or migrate the VMs of that host, and mount the volume again with this release"
+    );
+    problem(Kind::UnsupportedRelease, Health::Degraded, why, action)
 }
 
 fn small_cache(status: &Status, _: &str) -> Vec<Problem> {
@@ -184,10 +198,7 @@ fn stopped(r: &Status, target: &str) -> Vec<Problem> {
     if r.reason.is_empty() && r.state != HostState::Withdrawn {
         return Vec::new();
     }
-    let why = format!(
-        "this host has stopped using the volume: {}",
-        if r.reason.is_empty() { "it was evicted" } else { withdrawal_cause(&r.reason) }
-    );
+    let why = format!("this host has stopped using the volume: {}", if r.reason.is_empty() { "it was evicted" } else { &r.reason });
     let fstab = fstab::read().unwrap_or_default();
     let dir = word(target);
     let mount = match fstab.iter().any(|line| line.dir == Path::new(target)) {
@@ -265,10 +276,6 @@ fn paused(r: &Status) -> Vec<Problem> {
                 outage(ms)
             )
         }
-        // Daemons of earlier releases do not report the remaining time.
-        None if is_server => {
-            "I/O is paused until it returns. After 10 min I/O will fail, and this host must then mount the volume again".into()
-        }
         None => "I/O is paused and will resume when it returns".to_owned(),
     };
     let action =
@@ -341,7 +348,12 @@ fn conflicts(r: &Status, target: &str) -> Vec<Problem> {
         let file = word(&format!("{}/{}", target.trim_end_matches('/'), c.file));
         let hosts = hosts.join(" and ");
         let why = format!("{hosts} are writing to {file} concurrently, which corrupts the image");
-        let action = format!("stop the VM on one of these hosts. If the image is shared on purpose, run: setfattr -n {SHARED} -v 1 {file}");
+        let which =
+            c.last_writer.map_or_else(|| "that was started last".into(), |slot| format!("on {}, which began to write last", name(r, slot)));
+        let action = format!(
+            "power off the VM {which}; use 'virsh destroy', 'qm stop' or 'xl destroy', because a shutdown writes more. To find its process, \
+             run: luna disks {file}. If the image is shared on purpose, run: setfattr -n {SHARED} -v 1 {file}"
+        );
         Problem { kind: Kind::TwoWriters, health: Health::Degraded, why, action }
     };
     // A host that has left or failed is no longer writing.
@@ -591,8 +603,7 @@ pub fn crash_beyond_resume_limit(status: &Status) -> Option<u64> {
 fn lost_hosts(r: &Status, target: &str) -> Vec<Problem> {
     let dir = word(target);
     let one = |h: &LostHost| {
-        let time = local_time::from_unix_ms(h.at_ms as i64).filter(|_| h.at_ms > 0);
-        let at = time.map_or(String::new(), |time| format!(" at {time}"));
+        let at = local_time::at_known_time(h.at_ms);
         let why = format!("{} failed and was recovered{at}; it has not mounted the volume since", h.name);
         let action = format!(
             "see what happened: luna events {dir}; then mount the volume on that host again. If the host is gone for good, run: luna status {dir} --forget {}",

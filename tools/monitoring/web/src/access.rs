@@ -1,7 +1,7 @@
 //! Who may see the dashboard.
 //!
 //! Invariants:
-//! - Without a token, it is served only on a loopback address and under a loopback name.
+//! - Every request needs the token, even on loopback, because the dashboard shows names that other users cannot list.
 //! - A name in the `Host` header must be one of ours. Otherwise, any web site could point its own name at this address (DNS rebinding) and
 //!   read the dashboard through the administrator's browser.
 
@@ -22,14 +22,28 @@ use std::path::Path;
 /// Attempts are not throttled, so a token must be too long to guess.
 const TOKEN_LENGTHS: RangeInclusive<usize> = 16..=1024;
 const NEW_TOKEN_BYTES: usize = 24;
-const TOKEN_ADVICE: &str = "add '--token-file /etc/luna/web-token', which creates that file if it is missing";
+
+/// The password of the dashboard.
+pub struct Token(pub(crate) String);
+
+impl Token {
+    /// Reads it from a file. A missing file is created with a random token.
+    pub fn load(file: &Path) -> Result<Self> {
+        load_token(file).with_context(|| format!("cannot use the token file {}", escaped(file)))
+    }
+
+    /// The secret itself, which must not reach a log.
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
 
 /// The rules for requests.
 pub struct Access {
     is_loopback_only: bool,
     names: Vec<String>,
     /// Hashes are compared in constant time.
-    token_hash: Option<blake3::Hash>,
+    token_hash: blake3::Hash,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -40,15 +54,8 @@ pub(crate) enum Refusal {
 
 impl Access {
     /// The rules for a server on `address`. `names` are further DNS names under which browsers reach it.
-    pub fn new(address: IpAddr, names: &[String], token_file: Option<&Path>) -> Result<Self> {
+    pub fn new(address: IpAddr, names: &[String], token: &Token) -> Result<Self> {
         let is_loopback_only = address.to_canonical().is_loopback();
-        if token_file.is_none() {
-            ensure!(is_loopback_only, "the dashboard shows file names, so it needs a token to listen on {address}; {TOKEN_ADVICE}");
-            ensure!(
-                names.is_empty(),
-                "the dashboard shows file names, so it needs a token to be served under another name; {TOKEN_ADVICE}"
-            );
-        }
         let parse =
             |name: &String| host_of(name).with_context(|| format!("'{}' is not a host name, such as kvm1.example.org", escaped(name)));
         let mut names: Vec<String> = names.iter().map(parse).collect::<Result<_>>()?;
@@ -56,8 +63,7 @@ impl Access {
         if !is_loopback_only {
             names.extend(host_of(&rustix::system::uname().nodename().to_string_lossy()));
         }
-        let token_hash = token_file.map(|file| load_token(file).with_context(|| format!("cannot use the token file {}", escaped(file))));
-        Ok(Self { is_loopback_only, names, token_hash: token_hash.transpose()? })
+        Ok(Self { is_loopback_only, names, token_hash: blake3::hash(token.0.as_bytes()) })
     }
 
     pub(crate) fn check(&self, headers: &HeaderMap) -> Result<(), Refusal> {
@@ -65,7 +71,7 @@ impl Access {
         if !matches!(&hosts[..], [Some(host)] if self.is_own(host)) {
             return Err(Refusal::ForeignHost);
         }
-        if self.token_hash.is_some() && presented_token(headers) != self.token_hash {
+        if presented_token(headers) != Some(self.token_hash) {
             return Err(Refusal::WrongToken);
         }
         Ok(())
@@ -94,7 +100,7 @@ fn presented_token(headers: &HeaderMap) -> Option<blake3::Hash> {
     }
 }
 
-fn load_token(file: &Path) -> Result<blake3::Hash> {
+fn load_token(file: &Path) -> Result<Token> {
     if !file.try_exists()? {
         create_token(file)?;
         progress::notice(format!("wrote a new token to {}", escaped(file)));
@@ -111,7 +117,7 @@ fn load_token(file: &Path) -> Result<blake3::Hash> {
         TOKEN_LENGTHS.start(),
         TOKEN_LENGTHS.end()
     );
-    Ok(blake3::hash(token))
+    Ok(Token(String::from_utf8_lossy(token).into_owned()))
 }
 
 fn create_token(file: &Path) -> io::Result<()> {
@@ -139,18 +145,17 @@ mod tests {
     }
 
     #[test]
-    fn without_a_token_only_loopback_names_are_served() -> Result<()> {
-        let access = Access::new(LOOPBACK, &[], None)?;
+    fn on_loopback_only_loopback_names_are_served() -> Result<()> {
+        let access = Access::new(LOOPBACK, &[], &Token("secret".into()))?;
         for host in ["localhost", "LocalHost.:9000", "127.0.0.1:8470", "[::1]:80"] {
-            assert_eq!(check(&access, &[host], ""), Ok(()), "{host}");
+            assert_eq!(check(&access, &[host], "Bearer secret"), Ok(()), "{host}");
+            assert_eq!(check(&access, &[host], ""), Err(Refusal::WrongToken), "{host}");
         }
         for host in ["", "example.org", "localhost.example.org", "127.0.0.1.example.org", "a@localhost", "192.0.2.1", "0.0.0.0"] {
             assert_eq!(check(&access, &[host], ""), Err(Refusal::ForeignHost), "{host}");
         }
         assert_eq!(check(&access, &[], ""), Err(Refusal::ForeignHost));
         assert_eq!(check(&access, &["localhost", "example.org"], ""), Err(Refusal::ForeignHost));
-        assert!(Access::new(ANY, &[], None).is_err());
-        assert!(Access::new(LOOPBACK, &["proxy.example.org".into()], None).is_err());
         Ok(())
     }
 
@@ -158,7 +163,7 @@ mod tests {
     fn a_new_token_is_private_and_required() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let file = dir.path().join("luna/token");
-        let access = Access::new(ANY, &["Proxy.example.org".into()], Some(&file))?;
+        let access = Access::new(ANY, &["Proxy.example.org".into()], &Token::load(&file)?)?;
         assert_eq!(file.metadata()?.mode() & 0o777, 0o600);
         let token = fs::read_to_string(&file)?.trim().to_owned();
         let basic = |credentials: String| format!("Basic {}", BASE64_STANDARD.encode(credentials));

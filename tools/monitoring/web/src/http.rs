@@ -24,7 +24,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a request waits for earlier ones. Without this limit, abandoned requests would pile up while the daemon is slow.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a connection is closed, even if the client has not read the whole reply.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
+const CONNECTION_TIMEOUT: Duration = Duration::from_mins(2);
 /// Pause after `accept` has failed, for example for lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -97,7 +97,7 @@ mod tests {
 
     fn connect(address: SocketAddr) -> TcpStream {
         let stream = TcpStream::connect(address).expect("a connection");
-        stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a timeout");
+        stream.set_read_timeout(Some(Duration::from_mins(1))).expect("a timeout");
         stream
     }
 

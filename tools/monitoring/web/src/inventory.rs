@@ -149,7 +149,7 @@ impl Inventory {
     fn add_ancestors(&mut self, spaces: &SpaceReader, file: &Path, mut inode: u64) {
         for generations in 0.. {
             let Entry::Vacant(entry) = self.origins.entry(inode) else { return };
-            // The file may have been deleted, or the daemon may be of an earlier release.
+            // The file may have been deleted.
             let Ok(Some(origin)) = disks::origin_of(spaces, file, generations, inode) else { return };
             inode = *entry.insert(origin);
         }

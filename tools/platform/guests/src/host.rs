@@ -41,7 +41,7 @@ impl Default for Host {
             root: "/".into(),
             virsh: "virsh".into(),
             luna: "/proc/self/exe".into(),
-            agent_timeout: Duration::from_secs(60),
+            agent_timeout: Duration::from_mins(1),
             max_frozen: Duration::from_secs(20),
         }
     }

@@ -1,20 +1,40 @@
 //! Tells who the guests of this host are, even those whose definitions no job saves.
 
 use crate::guest::Guest;
-use crate::host::Host;
+use crate::host::{Host, modified};
 use crate::libvirt::View;
 use crate::owners::census::{Census, Extent};
 use crate::platforms::{self, Volume};
-use anyhow::Result;
+use anyhow::{Result, bail};
 use luna_client::jobs::JobStore;
+use luna_client::snapshots::names::dir_of;
 use luna_client::vms::Catalog;
 use luna_client::vms::description::{DescribedDisk, Description, Layer};
+use luna_client::vms::overlays::{Dependents, overlays_beside};
 use luna_client::{escape::escaped, paste};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+/// The error of [`Host::require_newest_layers`].
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{} {}, an overlay of {}; include that, for example with its directory {}, or add --ignore-overlays to copy only the older data",
+    escaped(subject),
+    escaped(overlay),
+    escaped(image),
+    paste::path(dir_of(overlay))
+)]
+pub struct Superseded {
+    subject: String,
+    /// The file with the newer data.
+    pub overlay: PathBuf,
+    /// Its backing file.
+    pub image: PathBuf,
+}
+
 impl Host {
-    /// A warning for each of these images that a guest has only as the base of an overlay, unless that overlay is among them.
-    pub fn overlay_warnings(&self, store: &JobStore, images: &[PathBuf]) -> Result<Vec<String>> {
+    /// The layers of each disk, from the top down, with the name of its guest.
+    fn chains(&self, store: &JobStore) -> Result<Vec<(String, Vec<Layer>)>> {
         let volume = Volume::new(&store.root)?;
         let mut chains: Vec<(String, Vec<Layer>)> = Vec::new();
         for guest in platforms::guests(self, View::Defined, None, &mut Vec::new()) {
@@ -23,16 +43,35 @@ impl Host {
         let mut remote = Catalog::stored(store)?;
         remote.retain(|guest| chains.iter().all(|(name, _)| name != guest.name()));
         chains.extend(remote.iter().flat_map(|guest| guest.disks.iter().map(|disk| (guest.name().to_owned(), disk.layers.clone()))));
-        let warn = |image: &PathBuf| {
-            let mut users = chains.iter().filter(|(_, layers)| layers.iter().any(|layer| store.root.join(&layer.path) == *image));
-            let (guest, layers) = users.clone().next()?;
-            let is_covered = users.any(|(_, layers)| images.contains(&store.root.join(&layers[0].path)));
-            let overlay = store.root.join(&layers[0].path);
-            let advice = format!("to include that, specify {}", paste::path(overlay.parent()?));
-            (!is_covered)
-                .then(|| escaped(format!("guest {guest} writes to {}, an overlay of {}; {advice}", overlay.display(), image.display())))
-        };
-        Ok(images.iter().filter_map(warn).collect())
+        Ok(chains)
+    }
+
+    /// Fails if an overlay has superseded one of these images, unless `is_copied` accepts that overlay. A base of several overlays is a
+    /// template, and nobody takes it for the disk of a VM.
+    pub fn require_newest_layers(&self, images: &[PathBuf], is_copied: impl Fn(&Path) -> bool) -> Result<()> {
+        let Some(first) = images.first() else { return Ok(()) };
+        // Only root can read the definitions, and only on a mount of the whole volume.
+        let store = JobStore::holding(first).ok().map(|(store, _)| store);
+        let chains = store.as_ref().and_then(|store| self.chains(store).ok()).unwrap_or_default();
+        let absolute = |layer: &Layer| store.as_ref().map_or_default(|store| store.root.join(&layer.path));
+        let dependents = Dependents::default();
+        for image in images {
+            let users = chains.iter().filter(|(_, layers)| layers.iter().any(|layer| absolute(layer) == *image));
+            let mut tops: BTreeMap<PathBuf, String> =
+                users.map(|(guest, layers)| (absolute(&layers[0]), format!("guest {guest} writes to"))).collect();
+            if tops.is_empty() {
+                // An overlay elsewhere may be an experiment on a disk that has been in use since.
+                let distant = dependents.overlays_on(image).into_iter().filter(|overlay| modified(overlay) >= modified(image));
+                tops.extend(overlays_beside(image)?.into_iter().chain(distant).map(|overlay| (overlay, "the newer data is in".to_owned())));
+            }
+            if let [(overlay, subject)] = &Vec::from_iter(tops)[..]
+                && overlay != image
+                && !is_copied(overlay)
+            {
+                bail!(Superseded { subject: subject.clone(), overlay: overlay.clone(), image: image.clone() });
+            }
+        }
+        Ok(())
     }
 
     /// The guests with an image on the volume on `root`. Each has only its names, the labels and images of its disks, the file name of its

@@ -22,6 +22,7 @@ mod proxmox;
 pub mod recovery;
 mod saving;
 mod sharing;
+pub mod storage_config;
 mod store;
 mod traits;
 pub mod watchdog;
@@ -29,10 +30,11 @@ pub mod watchdog;
 pub use drafts::Request;
 pub use freezing::Frozen;
 pub use host::{Host, virsh_of_user};
+pub use identities::Superseded;
 use luna_client::images::defect::Defect;
 use luna_client::images::vm::{Role, VmFiles};
 pub use placement::Interest;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 pub use store::hosts::Hosts;
 pub use store::versions::firmware_notes;
 
@@ -45,6 +47,11 @@ pub fn disks_elsewhere(directory: &Path) -> Vec<Defect> {
 pub fn undescribed_disks(vm: &VmFiles) -> Vec<Defect> {
     let files = vm.files.iter().filter(|file| vm.definition.is_none() && file.role == Role::Other);
     Host::default().disks_missing_beside(&files.map(|file| file.path.clone()).collect::<Vec<_>>())
+}
+
+/// Fails if these images, which the user has named one by one, lack an overlay that has superseded one of them. Their paths are canonical.
+pub fn require_newest_layers(images: &[PathBuf]) -> anyhow::Result<()> {
+    Host::default().require_newest_layers(images, |overlay| images.iter().any(|image| image == overlay))
 }
 
 /// Freezes the guests that run from the disks of the VM `source`. Fails, and leaves none frozen, if one of its writers cannot be frozen.

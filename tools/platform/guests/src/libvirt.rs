@@ -61,7 +61,7 @@ impl Host {
 
 pub(crate) fn path_of(host: &Host, source: Node<'_, '_>) -> Option<PathBuf> {
     match source.attribute("file").or(source.attribute("dev")).map(Path::new) {
-        Some(path) => Some(Path::new("/").join(path.strip_prefix(DEVICE_LINKS).unwrap_or(path))),
+        Some(path) => Some(Path::new("/").join(path.trim_prefix(DEVICE_LINKS))),
         None => Some(pool_directory(host, source.attribute("pool")?).unwrap_or_default().join(source.attribute("volume")?)),
     }
 }

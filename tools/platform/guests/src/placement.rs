@@ -81,7 +81,7 @@ pub(crate) fn assign(volume: &Volume, guests: &mut [Description], is_due: impl F
     let mut taken: BTreeSet<PathBuf> = guests.iter().map(|guest| guest.source.clone()).collect();
     for (index, guest) in guests.iter_mut().enumerate().filter(|(index, _)| is_due(*index)) {
         let home = guest.home().to_owned();
-        let is_new = guest.source.as_os_str().is_empty();
+        let is_new = guest.source.is_empty();
         let is_alone_in = |directory: &Path| {
             directory.parent().is_some()
                 && guest_counts.get(directory).copied().unwrap_or(0) == usize::from(used[index].contains(directory))

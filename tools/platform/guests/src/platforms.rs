@@ -45,7 +45,7 @@ impl Volume {
     }
 
     pub(crate) fn relative(&self, path: &Path) -> PathBuf {
-        path.strip_prefix(&self.root).unwrap_or(path).to_owned()
+        path.trim_prefix(&self.root).to_owned()
     }
 
     /// `None` if the path does not lead to the volume.

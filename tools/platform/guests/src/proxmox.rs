@@ -2,6 +2,7 @@
 
 use crate::guest::{Disk, Guest, GuestId, Medium};
 use crate::host::{Host, entries, read_file};
+use crate::storage_config::{self, Section};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::images::{Format, is_medium};
@@ -15,6 +16,8 @@ const DISK_KEYS: [&str; 8] = ["ide", "sata", "scsi", "virtio", "efidisk", "tpmst
 const GUEST_KEYS: [&str; 5] = ["memory", "cores", "ostype", "smbios1", "vmgenid"];
 /// The names that different releases have for the agent's option that permits a freeze.
 const FREEZE_OPTIONS: [&str; 3] = ["freeze-fs-on-backup", "freeze-fs", "guest-fsfreeze"];
+/// The storage that exists even if `storage.cfg` does not define it.
+const DEFAULT_STORAGE: &str = "dir: local\n\tpath /var/lib/vz";
 
 /// Where a storage keeps its files.
 struct Directories {
@@ -33,23 +36,16 @@ impl Storages {
     }
 
     fn parse(text: &str) -> Self {
-        let mut sections: Vec<(&str, BTreeMap<&str, &str>)> = vec![("local", [("path", "/var/lib/vz")].into())];
-        for (key, value) in text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.trim().split_once([' ', '\t'])) {
-            if key.ends_with(':') {
-                sections.push((value.trim(), BTreeMap::new()));
-            } else if let Some((_, settings)) = sections.last_mut() {
-                settings.insert(key, value.trim());
-            }
-        }
-        let directories = |settings: &BTreeMap<&str, &str>| {
-            let top = Path::new(settings.get("path")?);
+        let directories = |section: &Section<'_>| {
+            let top = Path::new(section.get("path")?);
             let of_content = |content: &str, default: &str| {
-                let below = settings.get("content-dirs").and_then(|list| option(list, content)).unwrap_or(default);
+                let below = section.get("content-dirs").and_then(|list| option(list, content)).unwrap_or(default);
                 top.join(below.trim_start_matches('/'))
             };
             Some(Directories { images: of_content("images", "images"), media: of_content("iso", "template/iso") })
         };
-        Self(sections.iter().map(|(name, settings)| ((*name).to_owned(), directories(settings))).collect())
+        let sections = [DEFAULT_STORAGE, text].into_iter().flat_map(storage_config::parse);
+        Self(sections.map(|section| (section.id.to_owned(), directories(&section))).collect())
     }
 
     /// The volume ID of an image, if it lies where a storage keeps those.

@@ -118,7 +118,7 @@ pub(crate) enum Role {
 pub(crate) struct Instance {
     pub(crate) role: Role,
     pub(crate) can_resume: bool,
-    /// The mount under which it was listed. Release 0.5.0 does not record it.
+    /// The mount under which it was listed. The records that 0.5.0 has stored lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) membership: Option<Membership>,
 }

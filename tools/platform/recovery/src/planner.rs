@@ -169,7 +169,10 @@ impl<'a> Planner<'a> {
             Presence::Different => Action::Replace,
         };
         let is_replaced = action == Action::Replace;
-        if is_replaced || gets_new_writer {
+        // A linked clone must not return onto a base that has meanwhile become the disk of another guest.
+        let is_used_now = self.all_subjects().any(|guest| guest.is_defined() && guest.uses(&path));
+        let gets_new_reader = self.request.registers && disk.is_none() && !is_used_now && !self.definitions.is_empty();
+        if is_replaced || gets_new_writer || gets_new_reader {
             self.require_no_other_writer(file, disk, is_written_now)?;
         }
         if is_replaced && !self.request.replaces {
@@ -284,7 +287,7 @@ impl<'a> Planner<'a> {
         let subject = self.subject(index).filter(|guest| guest.is_defined());
         let guest = self.identity(index).name.clone();
         let is_here = subject.is_some_and(|present| present.is_here);
-        let hosts = subject.map(|present| present.other_hosts.clone()).unwrap_or_default();
+        let hosts = subject.map_or_default(|present| present.other_hosts.clone());
         let changes_disks = self.facts.was_begun || definition.disks.iter().any(|disk| self.changes(&disk.path));
         let sets_back = self.request.replaces || changes_disks;
         self.require_own_disk(definition)?;

@@ -1,6 +1,6 @@
 //! Keeps a backup beyond its retention. A hold is an empty file `BACKUP.HOLDER.hold` in the set, so it needs no locks on the share.
 //!
-//! The weekly, monthly and yearly backups have such files too, so that a release without these rules does not prune them.
+//! The weekly, monthly and yearly backups have such files too.
 
 use super::long_term::Period;
 use super::manifest::Manifest;

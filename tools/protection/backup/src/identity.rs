@@ -15,9 +15,6 @@ use luna_client::jobs::{Job, JobStore, Record};
 use luna_client::lun_check::require_lun;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::{mounts, progress};
-use rustix::fs::{Mode, OFlags};
-use std::fs::File;
-use std::io::Write;
 
 const ID_PREFIX: &str = "Repository ID: ";
 
@@ -36,10 +33,7 @@ impl Repository {
     /// Makes this the repository that the volume expects at its path.
     fn bind(&self, store: &JobStore) -> Result<()> {
         if self.id()?.is_none() {
-            let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let mut marker = File::from(rustix::fs::open(self.path.join(MARKER), flags, Mode::empty())?);
-            marker.write_all(format!("\n{ID_PREFIX}{:032x}\n", fastrand::u128(..)).as_bytes())?;
-            marker.sync_all()?;
+            self.add_to_marker(&format!("{ID_PREFIX}{:032x}", fastrand::u128(..)))?;
         }
         store.write(&self.binding(), &self.id()?.context("its marker has just been replaced")?)
     }
@@ -106,7 +100,7 @@ impl Repository {
                 self.note_losses(&store).and(self.bind(&store))
             };
             if let Err(error) = rebind() {
-                progress::warn(format!("cannot tell the volume on {} of this repository: {}", escaped(&mount.dir), one_line(&error)));
+                progress::fall_short(format!("cannot tell the volume on {} of this repository: {}", escaped(&mount.dir), one_line(&error)));
             }
         }
         Ok(())

@@ -5,18 +5,15 @@ use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::images::links;
 use luna_client::images::vm::{FileId, Role, Usage};
+use luna_client::rights::Rights;
 use luna_client::vms::GuestNumber;
 use luna_client::vms::description::DESCRIPTION_SUFFIX;
 use luna_guests::owners::Sighting;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, Permissions};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
 
 pub(crate) const FORMAT: u32 = 1;
-/// With the sticky bit, but without set-user-ID and set-group-ID.
-const MODE_MASK: u32 = 0o1777;
 /// A day in milliseconds.
 pub(crate) const DAY_MS: i64 = 86_400_000;
 
@@ -93,7 +90,7 @@ pub struct SavedFile {
     pub chain: Vec<Export>,
 }
 
-/// What a definition said about its guest. Release 0.6.0 tells guests apart by this, whenever it reads their backups.
+/// What a definition said about its guest. It ties the backups that 0.6.0 has made to their owners.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GuestFacts {
@@ -103,30 +100,6 @@ pub struct GuestFacts {
     pub(crate) names: BTreeSet<String>,
     /// See [`Sighting::first_copy`].
     pub(crate) first_copy: u64,
-}
-
-/// The owner, the group and the permissions.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Rights {
-    uid: u32,
-    gid: u32,
-    mode: u32,
-}
-
-impl Rights {
-    pub(crate) const ONLY_ROOT: Self = Self { uid: 0, gid: 0, mode: 0o600 };
-    pub(crate) const PUBLIC_DIRECTORY: Self = Self { uid: 0, gid: 0, mode: 0o755 };
-
-    /// `None` if it has been deleted since the snapshot.
-    pub(crate) fn of(path: &Path) -> Option<Self> {
-        path.metadata().ok().map(|about| Self { uid: about.uid(), gid: about.gid(), mode: about.mode() & MODE_MASK })
-    }
-
-    pub(crate) fn apply(self, file: &File) -> std::io::Result<()> {
-        // Only root can give files away.
-        let _ = fchown(file, Some(self.uid), Some(self.gid));
-        file.set_permissions(Permissions::from_mode(self.mode & MODE_MASK))
-    }
 }
 
 /// One qcow2 file.
@@ -170,6 +143,16 @@ impl Manifest {
     pub(crate) fn definition(&self) -> Option<&str> {
         let mut described = self.files.iter().filter_map(|file| file.path.strip_suffix(DESCRIPTION_SUFFIX));
         described.next().filter(|_| !self.names.is_empty())
+    }
+
+    /// The saved directories above a path.
+    pub(crate) fn directories_above<'a>(&'a self, path: &'a Path) -> impl Iterator<Item = Rights> {
+        path.ancestors().skip(1).filter_map(|above| self.directories.get(above.to_str()?)).cloned()
+    }
+
+    /// Who could use a file. Releases before 0.8.0 have recorded its directories only beside it.
+    pub(crate) fn rights_of(&self, file: &SavedFile) -> Rights {
+        if file.rights.is_complete() { file.rights.clone() } else { file.rights.clone().behind(self.directories_above(file.path.as_ref())) }
     }
 
     /// The files with [`Role::Disk`].

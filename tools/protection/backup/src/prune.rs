@@ -152,7 +152,7 @@ fn removed_guests(catalog: &Catalog, set: &BackupSet, word: &str, options: &Prun
         } else if set.is_of_former_guest(newest) || has_ended(catalog, set, newest, options.drops_departed_disks) {
             removed.insert(owner);
         } else {
-            let guest = newest.guest_name().map(|name| format!(" ({name})")).unwrap_or_default();
+            let guest = newest.guest_name().map_or_default(|name| format!(" ({name})"));
             progress::notice(format!(
                 "the last guest of {source}{guest} does not count as removed, so its backups and its retention stay as they are"
             ));
@@ -258,7 +258,7 @@ fn delete_all_but(set: &BackupSet, kept: &BTreeSet<&str>, is_dry_run: bool) -> R
     let newest = set.backups.last().and_then(|backup| sequence_of(&backup.name));
     let is_emptied = staying.is_empty() && newest.is_some();
     for name in set.names.iter().filter(|name| sequence_of(name).is_some_and(|sequence| is_emptied || Some(sequence) <= newest)) {
-        let export = name.strip_suffix(DAMAGED_SUFFIX).unwrap_or(name);
+        let export = name.trim_suffix(DAMAGED_SUFFIX);
         let is_unused =
             if is_emptied { set.directory.join(name).exists() && !name.ends_with(MANIFEST_SUFFIX) } else { export.ends_with(".qcow2") };
         if is_unused && !needed.contains(export) {

@@ -3,11 +3,13 @@
 //! Invariant: a backup is written only where the marker file is. The mount point of a share that is not mounted lacks it.
 
 use super::set::{BackupSet, Placement, names_in, sample_manifest};
+use super::share_files;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::jobs::{JobKind, JobStore, Record, short_hash};
 use luna_client::{fstab, mounts, paste, progress};
+use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
@@ -23,6 +25,12 @@ Without Luna:  qemu-img convert -f qcow2 -O raw VM/BACKUP.N.FILE.qcow2 FILE
 
 VM/BACKUP.json gives the path and the exact size of each file. Do not rename or change the qcow2 files: later ones refer to earlier ones.
 ";
+/// A line of the marker, by which `luna backup init` has accepted the place.
+const SYSTEM_DISK_CONSENT: &str = "This repository may be on the system disk of a host.";
+
+/// What shares a file system with one of these is lost together with the host.
+const SYSTEM_DIRECTORIES: [&str; 3] = ["/", "/usr", "/var"];
+
 /// The script of earlier releases wrote to `VM/IMAGE`.
 const MAX_SET_DEPTH: usize = 2;
 /// Leaves room within `NAME_MAX` for a prefix and a suffix.
@@ -38,6 +46,12 @@ pub(crate) fn label(text: &str) -> String {
 fn belongs_to_nas(name: &str) -> bool {
     let is_hash = |suffix: &str| suffix.len() == short_hash(&[]).len() && suffix.bytes().all(|byte| byte.is_ascii_hexdigit());
     name == "lost+found" || name.starts_with(['.', '#', '@']) && !name.rsplit('.').next().is_some_and(is_hash)
+}
+
+/// The device in the mount table. Unlike `st_dev`, it is the same for all subvolumes of Btrfs.
+fn device_of(directory: &Path) -> Result<Option<String>> {
+    let id = mounts::id_of(&rustix::fs::open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)?;
+    Ok(mounts::table()?.into_iter().find(|mount| mount.id == id).map(|mount| mount.device))
 }
 
 /// The repository is not at its path. Other hosts may have it mounted.
@@ -97,6 +111,7 @@ impl Repository {
     /// Fails unless backups may be written.
     pub fn require_mounted(&self) -> Result<()> {
         ensure!(self.has_marker()?, NotMounted { path: self.path.clone(), symptom: format!("has no {MARKER}") });
+        ensure!(!self.lacks_consent()?, self.refusal_of_system_disk());
         Ok(())
     }
 
@@ -105,28 +120,69 @@ impl Repository {
         let is_on_volume = self.path.metadata().is_ok_and(|own| store.root.metadata().is_ok_and(|volume| own.dev() == volume.dev()));
         ensure!(!is_on_volume, "{} is on the volume itself, and would be lost with it; choose other storage", escaped(&self.path));
         let is_known = self.has_marker().unwrap_or(true) || !self.records(store)?.is_empty();
-        if is_known { Ok(()) } else { self.init() }
+        if is_known {
+            return Ok(());
+        }
+        self.require_directory()?;
+        ensure!(!self.is_on_system_disk()?, self.refusal_of_system_disk());
+        self.create_marker()
     }
 
-    /// Makes an existing directory a repository.
-    pub fn init(&self) -> Result<()> {
+    fn is_on_system_disk(&self) -> Result<bool> {
+        let own = device_of(&self.path).with_context(|| format!("cannot read {}", escaped(&self.path)))?;
+        Ok(SYSTEM_DIRECTORIES.iter().any(|system| device_of(system.as_ref()).is_ok_and(|device| device == own)))
+    }
+
+    fn refusal_of_system_disk(&self) -> String {
+        format!(
+            "{} is on the system disk of {}, and would be lost with that host; mount its share, or choose other storage. To use it anyway, \
+             run: luna backup init {}",
+            escaped(&self.path),
+            rustix::system::uname().nodename().to_string_lossy(),
+            paste::path(&self.path)
+        )
+    }
+
+    fn lacks_consent(&self) -> Result<bool> {
+        Ok(self.is_on_system_disk()?
+            && !String::from_utf8_lossy(&share_files::read(&self.path.join(MARKER))?).contains(SYSTEM_DISK_CONSENT))
+    }
+
+    /// Appends a line to the marker, durably.
+    pub(crate) fn add_to_marker(&self, line: &str) -> Result<()> {
+        let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let mut marker = File::from(rustix::fs::open(self.path.join(MARKER), flags, Mode::empty())?);
+        marker.write_all(format!("\n{line}\n").as_bytes())?;
+        Ok(marker.sync_all()?)
+    }
+
+    /// Makes an existing directory a repository, even on the system disk.
+    pub(crate) fn init(&self) -> Result<()> {
+        self.require_directory()?;
+        if !self.has_marker()? {
+            self.create_marker()?;
+        }
+        if self.lacks_consent()? {
+            self.add_to_marker(SYSTEM_DISK_CONSENT).with_context(|| format!("cannot write to {}", escaped(&self.path)))?;
+            progress::warn(format!("{} is on this host's system disk, so its backups will be lost with this host", escaped(&self.path)));
+        }
+        Ok(())
+    }
+
+    fn require_directory(&self) -> Result<()> {
         let shown = escaped(&self.path);
         ensure!(self.path.is_dir(), "{shown} is not a directory; mount the share, and create the directory");
         let real = self.path.canonicalize()?;
         for mount_point in fstab::mount_points()?.into_iter().filter(|dir| dir.parent().is_some() && real.starts_with(dir)) {
             ensure!(mounts::at(&mount_point)?.is_some(), "{} is in /etc/fstab, but is not mounted; mount it first", escaped(&mount_point));
         }
-        if self.has_marker()? {
-            return Ok(());
-        }
-        if real.metadata()?.dev() == Path::new("/").metadata()?.dev() {
-            progress::warn(format!(
-                "{shown} is on this host's root file system; if it should be a share, mount that, and run 'luna backup init' on it"
-            ));
-        }
+        Ok(())
+    }
+
+    fn create_marker(&self) -> Result<()> {
         let written =
             File::create_new(self.path.join(MARKER)).and_then(|mut file| file.write_all(MARKER_TEXT.as_bytes()).and(file.sync_all()));
-        written.with_context(|| format!("cannot write to {shown}"))
+        written.with_context(|| format!("cannot write to {}", escaped(&self.path)))
     }
 
     /// The directory for the backups of one source. Equal paths on two volumes get different ones.

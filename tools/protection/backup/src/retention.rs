@@ -66,7 +66,8 @@ pub(crate) fn with_bases<'a>(backups: &'a [Manifest], kept: impl IntoIterator<It
 mod tests {
     use super::*;
     use crate::long_term::Period;
-    use crate::manifest::{Export, Rights, SavedFile};
+    use crate::manifest::{Export, SavedFile};
+    use luna_client::rights::Rights;
 
     const THREE_DAYS: Retention = Retention { days: 3, keeps_departed_disks: true };
 
@@ -79,7 +80,7 @@ mod tests {
                 id: Default::default(),
                 role: Role::Disk,
                 size: 1,
-                rights: Rights::ONLY_ROOT,
+                rights: Rights::of_root(0o600),
                 settings: Default::default(),
                 chain,
             };

@@ -6,7 +6,7 @@
 
 use super::chain_length::ChainLength;
 use super::long_term::{self, Counts};
-use super::manifest::{DAY_MS, Export, FORMAT, GuestFacts, Manifest, Rights, SavedFile, sequence_of, time_in_name};
+use super::manifest::{DAY_MS, Export, FORMAT, GuestFacts, Manifest, SavedFile, sequence_of, time_in_name};
 use super::prune::{self, Fate, Periods, Pruned};
 use super::repository::{Repository, label};
 use super::retention::Retention;
@@ -23,11 +23,11 @@ use luna_client::images::vm::{Role, VmFile, VmFiles};
 use luna_client::jobs::{Coverage, Disk, Filling, Job, JobKind, JobStore, Record};
 use luna_client::local_time::now_ms;
 use luna_client::replacement::sync_directory;
+use luna_client::rights::{PRIVATE_MODE, Rights};
 use luna_client::snapshots::attribute::volume_of;
-use luna_client::vms::GuestNumber;
+use luna_client::vms::{GuestNumber, Inventory};
 use luna_client::{paste, progress};
 use luna_export::{ExportOptions, Increment, TargetFull};
-use luna_guests::Host;
 use luna_guests::owners::{Kind, Sighting, identify_vm};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -59,6 +59,8 @@ pub struct Backup<'a> {
     pub chain: ChainLength,
     /// Whether new exports are compressed.
     pub compresses: bool,
+    /// Named images are accepted even if an overlay has superseded them.
+    pub ignores_overlays: bool,
 }
 
 /// A backup that is durable.
@@ -175,6 +177,9 @@ impl Backup<'_> {
     }
 
     fn run_with_history(&self, record: &mut Record, filling: &Filling) -> Result<Finished> {
+        if !self.ignores_overlays && self.paths[0].is_file() && !Inventory::of(self.store)?.is_vm(&self.paths[0]) {
+            luna_guests::require_newest_layers(&self.paths)?;
+        }
         let directory = self.set_directory()?;
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
         created.and_then(|()| sync_directory(&self.repository.path)).with_context(|| format!("cannot create {}", escaped(&directory)))?;
@@ -200,9 +205,6 @@ impl Backup<'_> {
         let released = snapshots::delete(&working_directory, |backup| (backup == name) != saved.is_ok());
         let mut finished = saved?;
         finished.warnings.extend(released.err().as_ref().map(one_line));
-        if self.paths[0].is_file() {
-            finished.warnings.extend(Host::default().overlay_warnings(self.store, &self.paths).unwrap_or_default());
-        }
         finished.warnings.extend(set.describe_orphans(finished.manifest.owner));
         finished.warnings.extend(mark_premature(set, &finished.manifest, record, filling).err().as_ref().map(one_line));
         let Manifest { keep_days, owner, .. } = finished.manifest;
@@ -318,7 +320,7 @@ impl Backup<'_> {
         for directory in
             paths.flat_map(|path| path.ancestors().skip(1).take_while(|above| *above != self.store.root)).collect::<BTreeSet<_>>()
         {
-            manifest.directories.extend(Rights::of(directory).map(|rights| (self.store.relative(directory), rights)));
+            manifest.directories.extend(Rights::of_entry(directory).ok().map(|rights| (self.store.relative(directory), rights)));
             manifest.quotas.extend(QuotaLimits::of(directory).map(|limits| (self.store.relative(directory), limits)));
         }
         let continues_chain = set.owner() == empty.owner && !chain.is_reached(set, empty.time_ms);
@@ -361,14 +363,15 @@ impl Backup<'_> {
             increment: base.as_ref().map(Base::increment),
             compresses: self.compresses,
         })?;
-        let mut chain = base.map_or_else(Vec::new, |base| base.saved.chain.clone());
+        let mut chain = base.map_or_default(|base| base.saved.chain.clone());
         chain.push(Export { file: name, bytes: exported.file_bytes, checksum: Some(exported.checksum) });
         Ok(SavedFile {
             path,
             id: file.id,
             role: file.role,
             size: exported.size,
-            rights: Rights::of(&file.path).unwrap_or(Rights::ONLY_ROOT),
+            // It may have been deleted since its snapshot.
+            rights: Rights::of(&file.path).unwrap_or_else(|_| Rights::of_root(PRIVATE_MODE)),
             settings: FileSettings::of(&file.path),
             chain,
         })

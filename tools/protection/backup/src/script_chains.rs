@@ -1,10 +1,11 @@
 //! Reads the backups that the nightly script in the manual of earlier releases has made: `IMAGE/backup-TIME/backup-TIME.qcow2`.
 
-use super::manifest::{Export, FORMAT, Manifest, Rights, SavedFile};
+use super::manifest::{Export, FORMAT, Manifest, SavedFile};
 use anyhow::{Context, Result};
 use jiff::{civil::DateTime, tz::Offset};
 use luna_client::escape::escaped;
 use luna_client::images::vm::{FileId, Role};
+use luna_client::rights::{PRIVATE_MODE, Rights};
 use luna_client::snapshots::create::TIME_FORMAT;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -47,7 +48,7 @@ fn describe(directory: &Path, top: &Path) -> Result<SavedFile> {
         id: FileId::default(),
         role: Role::Disk,
         size: found.size,
-        rights: Rights::ONLY_ROOT,
+        rights: Rights::of_root(PRIVATE_MODE),
         settings: Default::default(),
         chain,
     })

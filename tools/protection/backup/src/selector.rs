@@ -78,7 +78,7 @@ fn keep_named_file(sets: &mut Vec<BackupSet>, name: &Path, purpose: Purpose) -> 
     let matches: Vec<_> = exact.map_or_else(|| paths.iter().filter(|path| Path::new(path).ends_with(name)).collect(), |path| vec![path]);
     let shown: Vec<_> = matches.iter().map(escaped).collect();
     ensure!(matches.len() <= 1, "several files are called {}; specify one of these: {}", escaped(name), shown.join(", "));
-    let path = matches.first().map(|path| path.as_str()).unwrap_or_default().to_owned();
+    let path = matches.first().map_or_default(|path| path.as_str()).to_owned();
     keep_file(sets, &path, purpose);
     Ok(())
 }
@@ -267,7 +267,7 @@ impl Selector<'_> {
             }
             (Reading::Directory | Reading::Path, _) => {
                 *sets = chosen;
-                note_path(sets, word, word.strip_prefix(".").unwrap_or(word));
+                note_path(sets, word, word.trim_prefix("."));
             }
             (Reading::Name, _) if word.is_absolute() => self.keep_absolute_path(sets, word, purpose)?,
             (Reading::Name, _) if purpose == Purpose::Prune => keep_named_for_pruning(sets, &word.to_string_lossy(), chosen),
@@ -433,7 +433,9 @@ impl Selector<'_> {
             progress::notice(format!("pruning the backups of the volume {}", escaped(volume)));
         }
         for other in volumes_of(&keep_volumes(sets, implied.as_deref().as_slice())).iter().map(escaped) {
-            progress::warn(format!("skipping the volume {other}, because the repository has several; to prune it, add --volume {other}"));
+            progress::fall_short(format!(
+                "skipping the volume {other}, because the repository has several; to prune it, add --volume {other}"
+            ));
         }
     }
 }

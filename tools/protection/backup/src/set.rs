@@ -16,7 +16,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 pub(crate) const MANIFEST_SUFFIX: &str = ".json";
-/// It is separate from the manifests, because an earlier release would not pass it on from one to the next.
+/// It is separate from the manifests, because early releases did not pass it on from one to the next.
 const LONG_TERM_FILE: &str = "retention.json";
 /// An empty file with this suffix marks the export whose checksum was found wrong.
 pub(crate) const DAMAGED_SUFFIX: &str = ".damaged";

@@ -3,7 +3,8 @@
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::progress;
-use luna_client::replacement::{DEFAULT_MODE, Durability, LockCheck, Replacement};
+use luna_client::replacement::{Durability, LockCheck, Replacement};
+use luna_client::rights::PRIVATE_MODE;
 use serde::Serialize;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -19,11 +20,11 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Creates or replaces a file, atomically and durably. The caller has a lock that keeps others from using the same `draft` name.
+/// Creates or replaces a private file, atomically and durably. The caller has a lock that keeps others from using the same `draft` name.
 pub(crate) fn write_json(path: &Path, draft: &str, value: &impl Serialize) -> Result<()> {
     let hidden = path.with_file_name(format!(".{draft}.part"));
     let write = || -> io::Result<()> {
-        let mut new = Replacement::named(hidden, DEFAULT_MODE)?;
+        let mut new = Replacement::named(hidden, PRIVATE_MODE)?;
         new.file().write_all(&serde_json::to_vec_pretty(value)?)?;
         new.commit(path, Durability::ContentAndName, LockCheck::RequireAll)
     };

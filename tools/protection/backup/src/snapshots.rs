@@ -10,10 +10,13 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::images::vm::{FileId, Role, VmFiles};
 use luna_client::quota::charge_like;
+use luna_client::rights::PRIVATE_MODE;
 use luna_client::snapshots::attribute::{explain, is_snapshot};
 use luna_client::snapshots::create::MAX_IMAGES;
 use luna_client::snapshots::source::{Source, snapshot_together};
+use luna_client::vms::overlays::Dependents;
 use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// A VM whose files change this often in a row is being rebuilt.
@@ -57,7 +60,7 @@ fn take_once(directory: &Path, backup: &str, vm: &VmFiles) -> Result<()> {
         } else if is_snapshot(&file.path)? {
             std::os::unix::fs::symlink(&file.path, &path).with_context(context)?;
         } else {
-            let snapshot = File::create_new(&path).with_context(context)?;
+            let snapshot = File::options().read(true).write(true).create_new(true).mode(PRIVATE_MODE).open(&path).with_context(context)?;
             charge_like(&snapshot, &file.path).with_context(context)?;
             let source = Source::open(&file.path)?;
             ensure!(FileId::from_token(&source.token()?)? == file.id, "{} has just been replaced; try again", escaped(&file.path));
@@ -70,15 +73,18 @@ fn take_once(directory: &Path, backup: &str, vm: &VmFiles) -> Result<()> {
     Ok(File::open(directory)?.sync_all()?)
 }
 
-/// Deletes the snapshots of some backups.
+/// Deletes the snapshots of some backups, except for those that something still depends on.
 pub(crate) fn delete(directory: &Path, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
     if !directory.exists() {
         return Ok(());
     }
+    let dependents = Dependents::default();
     for name in names_in(directory)? {
         if name.split_once('.').is_some_and(|(backup, index)| index.parse::<usize>().is_ok() && is_obsolete(backup)) {
             let path = directory.join(name);
-            fs::remove_file(&path).with_context(|| format!("cannot delete {}", escaped(&path)))?;
+            if dependents.need_for(&path)?.is_none() {
+                fs::remove_file(&path).with_context(|| format!("cannot delete {}", escaped(&path)))?;
+            }
         }
     }
     Ok(())

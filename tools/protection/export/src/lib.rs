@@ -159,7 +159,7 @@ fn write(snapshot: &Snapshot<'_>, base: Option<&Base<'_>>, path: &Path, compress
     let read = |range: Range| {
         let chunk = range.has_data.then(|| Chunk::read(&snapshot.file, range.offset, range.length)).transpose();
         let chunk = chunk.with_context(|| format!("cannot read {shown} at offset {}", range.offset))?;
-        let runs = chunk.as_ref().map_or_else(Vec::new, |chunk| changed_runs(chunk.bytes(), range.offset, base_content));
+        let runs = chunk.as_ref().map_or_default(|chunk| changed_runs(chunk.bytes(), range.offset, base_content));
         Ok((range, chunk, runs))
     };
     map_in_order(in_chunks(ranges()?), read, |(range, chunk, runs)| {

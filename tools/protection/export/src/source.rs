@@ -30,6 +30,7 @@ impl<'a> Snapshot<'a> {
         let context = || format!("cannot read {shown}");
         ensure!(path.metadata().with_context(context)?.is_file(), "{shown} is not a regular file; specify a snapshot of a disk image");
         ensure!(is_snapshot(path)?, "{shown} is not a snapshot, so it can change at any time; {advice}");
+        luna_client::images::lost_writes::require_none(path)?;
         let file = open_direct(path).with_context(context)?;
         let opened = path_of(&file);
         ensure!(is_snapshot(&opened).with_context(context)?, "{shown} has just been replaced; run the command again");

@@ -23,7 +23,7 @@ use std::{
 };
 
 /// Where a lock proves nothing, a file counts as left over after it has not been written for this long.
-const MAX_IDLE: Duration = Duration::from_secs(3600);
+const MAX_IDLE: Duration = Duration::from_hours(1);
 /// Another export can take the new file for a leftover, before it is locked.
 const ATTEMPTS: u32 = 100;
 
@@ -70,8 +70,9 @@ impl<'a> Target<'a> {
         remove_leftovers(dir_of(path));
         for _ in 0..ATTEMPTS {
             let hidden = path.with_file_name(format!("{}{:016x}{PART_SUFFIX}", prefix_of_this_host(), fastrand::u64(..)));
-            let created = Unfinished::create(hidden, 0o400 | (snapshot_mode & 0o200));
+            let created = Unfinished::create(hidden, luna_client::rights::PRIVATE_MODE & (0o400 | snapshot_mode));
             if let Some(unfinished) = created.map_err(|error| explain(error, path))? {
+                luna_client::rights::remove_acl(unfinished.path()).map_err(|error| explain(error, path))?;
                 return Ok(Self { path, unfinished });
             }
         }

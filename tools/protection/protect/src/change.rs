@@ -315,7 +315,7 @@ fn store_counts(store: &JobStore, directory: &Path, before: &Policies) -> Result
         let Some(counts) = policy.counts().filter(|_| is_concerned) else { continue };
         let shorten = |vm| Schedule { shortens: true, ..schedule(counts) }.run_vm(&vm).errors;
         let errors = survey.inventory.vm(source, JobKind::Snapshot).map_or_else(|error| vec![error], shorten);
-        errors.iter().for_each(|error| progress::warn(one_line(error)));
+        errors.iter().for_each(|error| progress::fall_short(one_line(error)));
     }
     Ok(())
 }

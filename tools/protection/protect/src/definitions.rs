@@ -21,9 +21,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 /// The first time, this writes two files for each guest.
-const MAX_WAIT_FOR_ALL: Duration = Duration::from_secs(180);
+const MAX_WAIT_FOR_ALL: Duration = Duration::from_mins(3);
 const MAX_WAIT_FOR_ONE: Duration = Duration::from_secs(30);
-const DEFINITION_INTERVAL: Duration = Duration::from_secs(300);
+const DEFINITION_INTERVAL: Duration = Duration::from_mins(5);
 /// After this time, a scan continues with the definitions that are already saved.
 const MAX_WAIT_IN_SCAN: Duration = Duration::from_secs(20);
 /// The interval for some time after the disks have changed.

@@ -60,8 +60,6 @@ pub(crate) fn need(policy: &Policy, record: &Record, disks: &[Disk], now_ms: i64
             };
             day(now_ms) > day(newest.time_ms)
         }
-        // That is how the HA service of release 0.6.0 asks for the word of the other site.
-        (JobKind::Replication, ..) if record.attempt_ms.is_none() => true,
         (JobKind::Replication, _, Some(replication)) => (now_ms - newest.time_ms) / 1000 >= replication.interval_seconds.cast_signed(),
         // The schedule itself decides whether a snapshot is due.
         _ => is_new_hour,

@@ -1,7 +1,7 @@
 //! Binds the exclusion of a VM or a disk to its guest, and ends it when another guest takes that place.
 //!
 //! Invariants:
-//! - An exclusion that ends is removed from the policies, so hosts with an earlier release protect the new guest too.
+//! - An exclusion that ends is removed from the policies, so all hosts protect the new guest too.
 //! - A guest that is merely absent ends nothing, because another host may have it.
 
 use super::policy::{Identity, Policies};

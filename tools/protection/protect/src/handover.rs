@@ -75,7 +75,7 @@ fn position_of(survey: &Survey<'_>, vms: &[Replicated<'_>], word: &Path) -> Resu
     let descriptions = survey.inventory.catalog.descriptions();
     let candidate = |vm: &Replicated<'_>| Candidate {
         source: vm.job.source.clone().into(),
-        names: descriptions.get(vm.source).map(|description| description.names.clone()).unwrap_or_default(),
+        names: descriptions.get(vm.source).map_or_default(|description| description.names.clone()),
         directory: vm.policy.own_replica(&vm.job.source).map(|replica| survey.store.absolute(&replica)),
         ..Candidate::default()
     };
@@ -114,7 +114,7 @@ impl Replicated<'_> {
         let sent =
             send_for_policy(&SendOptions { is_final: true, ..send_options(store, self.policy, self.source)? }, &|event| match event {
                 Event::Delivered(delivered) => point.set(Some(delivered.point.name)),
-                Event::Failed(error, _) => progress::warn(format!("{}: {}", self.job.source, one_line(error))),
+                Event::Failed(error) => progress::warn(format!("{}: {}", self.job.source, one_line(error))),
             });
         record_failure(store, &self.job, sent.as_ref().map_or_else(one_line, |()| HANDED_OVER.into()));
         sent.map(|()| point.take())

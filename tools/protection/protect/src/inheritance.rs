@@ -1,6 +1,6 @@
 //! A policy follows the one above it in all that it has not set itself. No I/O.
 //!
-//! Invariant: each policy is stored complete, so that its jobs and earlier releases need not know where a value came from.
+//! Invariant: each policy is stored complete, so that its jobs need not know where a value came from.
 
 use super::policy::{Policies, Policy};
 use luna_backup::long_term::Period;

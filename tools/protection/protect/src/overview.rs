@@ -218,7 +218,7 @@ impl<'a> Volume<'a> {
             let uuid = self.description(&source).and_then(|guest| guest.uuid.clone());
             let names = report.names.into_iter().filter(|name| Some(name) != uuid.as_ref()).collect();
             let disks: Vec<VmDisk> = self.images(&source).iter().filter_map(describe_disk).collect();
-            let defined_on = self.description(&source).map(|guest| definitions.defining(guest)).unwrap_or_default();
+            let defined_on = self.description(&source).map_or_default(|guest| definitions.defining(guest));
             Ok(Vm { defined_on, hosts: self.hosts(&disks, &writers)?, vm: report.vm, names, uuid, state: report.state, disks })
         });
         vms.into_iter().collect()

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The disks of a VM may keep changing, and each backup takes space on the share.
-const MIN_BACKUP_GAP: Duration = Duration::from_secs(300);
+const MIN_BACKUP_GAP: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy)]
 struct Sighting {

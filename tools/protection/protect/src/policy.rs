@@ -26,6 +26,7 @@ pub(crate) fn schedule(counts: luna_schedule::Policy) -> luna_schedule::Schedule
         is_dry_run: false,
         shortens: false,
         is_forced: false,
+        ignores_overlays: false,
         patience: Default::default(),
     }
 }
@@ -50,10 +51,10 @@ pub struct Policies {
 /// The guest of an exclusion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
-    /// Release 0.6.0 neither records nor keeps it.
+    /// The policies that 0.6.0 has stored lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<GuestNumber>,
-    /// Release 0.6.0 recognizes the guest by this. A container has none.
+    /// It identifies a guest that has no number. A container has none.
     pub uuid: Option<String>,
     /// Its images on this volume, or only the one that is excluded.
     pub images: BTreeSet<FileId>,
@@ -240,7 +241,7 @@ impl Policy {
     /// Replica directories cannot be nested, so the path below the policy's directory becomes a single name.
     pub(crate) fn replica_below(&self, parent: &str, vm: &str) -> String {
         let named_from = self.replication.as_ref().map_or(&self.directory, |replication| &replication.named_from);
-        let below = vm.strip_prefix(named_from).unwrap_or(vm).trim_start_matches('/');
+        let below = vm.trim_prefix(named_from).trim_start_matches('/');
         let name = [below, vm.rsplit('/').next().unwrap_or(vm)].into_iter().find(|name| !name.is_empty()).unwrap_or("volume");
         Path::new(parent).join(name.replace('/', "+")).to_string_lossy().into_owned()
     }

@@ -6,7 +6,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use std::time::Duration;
 
 /// Flushing a large file to a slow share can take minutes.
-const MAX_STALL: Duration = Duration::from_secs(20 * 60);
+const MAX_STALL: Duration = Duration::from_mins(20);
 
 /// From now on, this process reports a failure and kills itself if it finishes nothing. Only SIGKILL ends a wait for NFS.
 pub(crate) fn watch(share: String, report: impl FnOnce(String) + Send + 'static) -> Result<()> {

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 /// The hidden command that calls [`run`].
 pub const COMMAND: &str = "protect-repository";
 /// A failed chore is repeated after this time, and so is an inventory that has not changed.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
+const REPEAT_INTERVAL: Duration = Duration::from_hours(1);
 /// A command waits this long for a share.
 const MAX_PUBLISH_WAIT: Duration = Duration::from_secs(15);
 

@@ -37,7 +37,7 @@ pub const COMMAND: &str = "protect-job";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The guest chooses this text, and it goes into the log and the record of the job.
 const MAX_AGENT_ERROR_CHARS: usize = 500;
-const LINK_TIMEOUT: Duration = Duration::from_secs(60);
+const LINK_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Who wants the job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -288,6 +288,7 @@ impl Worker<'_> {
             keep_periods: policy.keep_periods.clone(),
             chain: ChainLength::Staggered(policy.chain_days.map_or(DEFAULT_CHAIN_FILES, usize::from)),
             compresses: policy.compress,
+            ignores_overlays: false,
         })
     }
 
@@ -299,7 +300,7 @@ impl Worker<'_> {
         let time_ms = Cell::new(0);
         luna_replication::send::send_for_policy(&options, &|event| match event {
             Event::Delivered(delivered) => time_ms.set(delivered.point.time_ms),
-            Event::Failed(error, _) => progress::warn(format!("{}: {}", shown_source(&vm), one_line(error))),
+            Event::Failed(error) => progress::warn(format!("{}: {}", shown_source(&vm), one_line(error))),
         })?;
         coverage.time_ms = time_ms.get();
         let set = luna_replication::report::Report::read(&own_replica)?;

@@ -15,6 +15,7 @@ use luna_client::local_time::{from_unix_ms, now_ms};
 use luna_client::quota::charge_like;
 use luna_client::snapshots::attribute::{explain, is_snapshot, path_of};
 use luna_client::snapshots::source::{Source, snapshot_together};
+use luna_client::vms::overlays::Dependents;
 use rustix::fs::OFlags;
 use std::path::Path;
 use std::{
@@ -241,14 +242,17 @@ impl StateLock<'_> {
         self.store.sync()
     }
 
-    /// Deletes these recovery points, and the snapshots that killed processes have left. What `chattr +i` protects stays.
+    /// Deletes these recovery points, and the snapshots that killed processes have left. What `chattr +i` protects stays, and so
+    /// does a recovery point that is locked or has an overlay.
     pub(crate) fn delete<'a>(&self, points: impl IntoIterator<Item = &'a Point>) -> Result<()> {
+        let dependents = Dependents::default();
         for point in points {
-            let is_held = |image: &Image| {
+            let mut is_held = false;
+            for image in &point.manifest.images {
                 let snapshot = self.store.entry(&snapshot_name(&image.name, point.name()));
-                luna_client::file_flags::require_unprotected(&snapshot).is_err()
-            };
-            if !point.manifest.images.iter().any(is_held) {
+                is_held |= luna_client::file_flags::require_unprotected(&snapshot).is_err() || dependents.need_for(&snapshot)?.is_some();
+            }
+            if !is_held {
                 unless_protected(self.store.remove(&manifest_name(point.name())))?;
             }
         }

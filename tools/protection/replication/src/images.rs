@@ -12,13 +12,13 @@ use luna_client::images::vm::{FileId, Role, VmFile, VmFiles};
 use luna_client::images::{Kind, Policy, is_medium};
 use luna_client::jobs::{JobKind, JobStore, Record};
 use luna_client::mounts;
+use luna_client::rights::Rights;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::source::Source;
 use luna_client::vms::{Catalog, Inventory};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags};
 use std::collections::BTreeSet;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// These keep a manifest within its size limit.
@@ -100,6 +100,13 @@ impl Selection {
     pub(crate) fn warnings(&self) -> Vec<String> {
         let special = self.skipped.iter().map(|path| format!("{} is not a regular file, so it is not replicated", escaped(path)));
         special.chain(self.misnamed.iter().map(|path| misnamed(path))).chain(self.notes.iter().cloned()).collect()
+    }
+
+    /// Fails if an image that is named by itself has an overlay outside the set. A directory of templates is meant as it is.
+    pub(crate) fn require_newest_layers(&self) -> Result<()> {
+        let paths = self.paths();
+        let named = self.arguments.iter().filter_map(|argument| argument.canonicalize().ok()).filter(|real| paths.contains(real));
+        luna_guests::Host::default().require_newest_layers(&Vec::from_iter(named), |overlay| paths.iter().any(|path| path == overlay))
     }
 
     /// What the arguments name now, if that has changed.
@@ -193,7 +200,7 @@ impl Selection {
         ensure!(count <= MAX_IMAGES, "cannot replicate {count} images as one set: the limit is {MAX_IMAGES}; run luna send for each VM");
         let (existing, missing) = split_at_existing(replica_directory)?;
         for file in files {
-            let is_in_replica_directory = missing.as_os_str().is_empty() && dir_of(&file) == existing;
+            let is_in_replica_directory = missing.is_empty() && dir_of(&file) == existing;
             ensure!(
                 !is_in_replica_directory,
                 "{} would be in the replica directory; --to and --dir must name another directory than that of the images",
@@ -307,9 +314,17 @@ impl Selection {
         let path = relative.to_str().with_context(|| format!("{}: its path is not UTF-8; rename it", context()))?;
         check_path(path).with_context(context)?;
         let name = path.rsplit('/').next().unwrap_or(path).to_owned();
-        let (_, _, mode) = source.rights()?;
-        let directory_mode = Some(dir_of(&file).metadata()?.mode() & 0o777);
-        let mut entry = Image { name, path: path.to_owned(), size: 0, mode, directory_mode, id: None, disk: None };
+        let rights = Rights::of(&file).with_context(context)?;
+        let directory_rights = Rights::of_entry(dir_of(&file)).with_context(context)?;
+        let mut entry = Image {
+            name,
+            path: path.to_owned(),
+            mode: rights.plain_mode(),
+            directory_mode: Some(directory_rights.plain_mode()),
+            rights: Some(rights),
+            directory_rights: Some(directory_rights),
+            ..Image::default()
+        };
         if let Some(other) = self.images.iter().find(|other| other.entry.name == entry.name) {
             let is_vm = matches!(self.subject, Subject::Vm { .. });
             ensure!(is_vm, "{}: {} has the same name; rename one, or send them as two sets", context(), escaped(&other.file));

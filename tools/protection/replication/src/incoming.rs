@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 const DIRECTORY: &str = ".part";
 const CHECKPOINT_FILE: &str = ".checkpoint.json";
 /// Defragmentation delays a recovery point by at most this long.
-const MAX_DEFRAG_WAIT: Duration = Duration::from_secs(300);
+const MAX_DEFRAG_WAIT: Duration = Duration::from_mins(5);
 const MAX_CHECKPOINT_BYTES: usize = 16 << 10;
 
 /// How far a transfer has come.
@@ -120,7 +120,7 @@ impl Staging {
         ensure!(offer.bases.len() == images.len(), "wrong number of bases");
         let mut bases = offer.bases.clone();
         for (base, ancestor) in bases.iter_mut().zip(&offer.ancestors).filter(|(_, ancestor)| ancestor.is_some()) {
-            // This matches no other base, so even a release that knows no ancestors does not resume against the wrong one.
+            // This matches no other base, so a transfer does not resume against the wrong one.
             *base = Some(crate::rules::checksum_text(&serde_json::to_vec(ancestor)?));
         }
         let incoming = |files, checkpoint| Incoming { staging: &self.0, images, files, checkpoint, has_sync_failed: false };
@@ -212,17 +212,6 @@ impl Incoming<'_> {
         if !tail.is_empty() {
             let buffered = File::options().write(true).open(path_of(file))?;
             buffered.write_all_at(tail, at.offset + blocks.len() as u64).with_context(|| self.cannot_write(at.image))?;
-        }
-        Ok(())
-    }
-
-    /// Writes the blocks of a `patch` frame, which only earlier releases send.
-    pub(crate) fn patch(&self, at: Position, changed: &Bitmap, mut bytes: &[u8]) -> Result<()> {
-        let indexes: Vec<usize> = changed.ones().collect();
-        for run in indexes.chunk_by(|a, b| a + 1 == *b) {
-            let (data, rest) = bytes.split_at(run.len() * BLOCK_BYTES as usize);
-            self.write(Position { offset: at.offset + run[0] as u64 * BLOCK_BYTES, ..at }, data)?;
-            bytes = rest;
         }
         Ok(())
     }

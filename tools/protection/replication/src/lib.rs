@@ -21,7 +21,6 @@ pub mod inquiry;
 mod link;
 pub mod list;
 mod neighbors;
-mod placement;
 pub mod prune;
 pub mod receive;
 mod recent;

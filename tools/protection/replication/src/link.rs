@@ -20,7 +20,7 @@ use std::{
 };
 
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-const MIN_STALL_LIMIT: Duration = Duration::from_secs(300);
+const MIN_STALL_LIMIT: Duration = Duration::from_mins(5);
 const KEEPALIVES_PER_TIMEOUT: u32 = 6;
 /// How soon a waiting thread notices that the link is closed, or that the timeout has changed.
 const TICK: Duration = Duration::from_millis(150);

@@ -105,7 +105,7 @@ pub(crate) fn not_later_than(points: &[Point], time: Timestamp) -> Vec<&Point> {
 /// The newest complete recovery point that matches.
 pub(crate) fn choose<'a>(store: &Store, points: &'a [Point], at: Option<&At>) -> Result<&'a Point> {
     let directory = luna_client::paste::path(&store.path);
-    ensure!(!points.is_empty(), "there is no recovery point in {directory}; specify the replica directory of one VM, or add --all");
+    ensure!(!points.is_empty(), "there is no recovery point in {directory}; wait until the first copy has finished");
     let matches: Vec<&Point> = match at {
         None => points.iter().collect(),
         Some(At::Name(name)) => points.iter().filter(|point| point.name() == name).collect(),
@@ -137,15 +137,15 @@ pub fn history(directory: &Path) -> Result<History> {
     points.retain(|point| point.is_complete);
     let role = state.as_ref().map_or(Role::Replica, |state| state.role(&store.volume));
     let takeover = state.as_ref().and_then(|state| state.successor.as_ref()).map(describe);
-    let defects = points.last().map_or(Vec::new(), |newest| defects::at_this_site(store, &newest.manifest));
-    let departed = points.last().map_or(Vec::new(), |newest| newest.manifest.gaps.departed.clone());
+    let defects = points.last().map_or_default(|newest| defects::at_this_site(store, &newest.manifest));
+    let departed = points.last().map_or_default(|newest| newest.manifest.gaps.departed.clone());
     Ok(History { role, defects, departed, points: points.iter().map(RecoveryPoint::of).collect(), incomplete, takeover })
 }
 
 pub(crate) fn require_replica_directory(store: &Store, points: &[Point]) -> Result<()> {
     ensure!(
         !points.is_empty() || store.entry(STATE_FILE).exists(),
-        "{} is not a replica directory; specify that of one VM, or add --all",
+        "{} is not a replica directory; specify the directory to which the VMs are replicated",
         escaped(&store.path)
     );
     Ok(())

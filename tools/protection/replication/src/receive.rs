@@ -159,11 +159,9 @@ impl Round<'_> {
         {
             // Monitoring is not worth hiding the first error for.
             let _ = lock.update_status(|status| status.error = Some(one_line(error)));
-            if is_out_of_space(error)
-                && let Some(sender_ms) = self.hello.time_ms
-            {
+            if is_out_of_space(error) {
                 // The next attempt gets the space. A limit on the number of files shows in no other way.
-                let _ = prune::by_calendar(&lock, &points, state.keep_days, sender_ms.min(now_ms()));
+                let _ = prune::by_calendar(&lock, &points, state.keep_days, self.hello.time_ms.min(now_ms()));
             }
         }
         result
@@ -171,7 +169,6 @@ impl Round<'_> {
 
     /// If the target is nearly full, deletes what is older than the retention. Returns what remains.
     fn make_room(&self, points: Vec<Point>, keep_days: u32) -> Result<Vec<Point>> {
-        let Some(sender_ms) = self.hello.time_ms else { return Ok(points) };
         if !prune::has_overdue(&points, keep_days) {
             return Ok(points);
         }
@@ -185,7 +182,7 @@ impl Round<'_> {
         if holds_within(patience, || !is_low()) {
             return Ok(points);
         }
-        let remaining = prune::by_calendar(&self.store.lock_state()?, &points, keep_days, sender_ms.min(now_ms()))?;
+        let remaining = prune::by_calendar(&self.store.lock_state()?, &points, keep_days, self.hello.time_ms.min(now_ms()))?;
         if remaining.len() < points.len() {
             self.store.sync()?;
             holds_within(MAX_RECLAIM_WAIT, || !is_low());
@@ -263,7 +260,7 @@ impl Round<'_> {
         if state == before { Ok(()) } else { lock.write_state(&state) }
     }
 
-    /// Fails if `luna restore` has run in the meantime.
+    /// Fails if a failover has begun in the meantime.
     fn judge_again(&mut self, point: &Point) -> Result<Vec<Point>> {
         let points = self.catalog.points(self.store)?;
         let state = read_state(self.store, &points)?.context("set.json has been deleted")?;
@@ -279,13 +276,13 @@ impl Round<'_> {
         self.link.send(&Message::Inventory(Inventory {
             points: points[points.len().saturating_sub(MAX_POINTS)..].iter().map(Point::id).collect(),
             partial: staging.checkpoint()?.map(|checkpoint| checkpoint.point).filter(is_unfinished),
-            images: points.last().map_or(Vec::new(), |newest| newest.paths().map(String::from).collect()),
-            site: Some(Site {
+            images: points.last().map_or_default(|newest| newest.paths().map(String::from).collect()),
+            site: Site {
                 volume: self.store.volume.clone(),
                 time_ms: now_ms(),
                 free_percent: SourceSpace::of_replica(self.store)?.free_percent(),
                 has_writer: writers::is_set_written(self.store, state, points.last().map(|newest| &*newest.manifest)),
-            }),
+            },
         }))?;
         // A sender that has only asked whether it is still the primary site leaves here.
         let Some(message) = self.link.receive_unless_closed()? else { return Ok(()) };
@@ -340,7 +337,7 @@ impl Round<'_> {
             let mut next_write = || {
                 let message = link.receive()?;
                 transfer.admit(&message)?;
-                if let Message::Data { bytes, .. } | Message::Patch { bytes, .. } = &message {
+                if let Message::Data { bytes, .. } = &message {
                     unchecked_bytes += bytes.len();
                     if unchecked_bytes > SPACE_CHECK_BYTES {
                         unchecked_bytes = 0;
@@ -357,7 +354,6 @@ impl Round<'_> {
             let write = |(message, end): (Message, Position)| match message {
                 Message::Data { at, bytes } => incoming.write(at, &bytes).map(|()| end),
                 Message::Zero { at, length } => incoming.zero(at, length).map(|()| end),
-                Message::Patch { at, changed, bytes, .. } => incoming.patch(at, &changed, &bytes).map(|()| end),
                 _ => Ok(end),
             };
             map_in_order(writes, write, |end| {

@@ -1,7 +1,7 @@
 //! One round of `luna send`: from `hello` to `done`.
 //!
 //! Invariant: a recovery point is taken only under the state lock, while this site is the primary one. So none has the content of images that
-//! `luna restore` is replacing.
+//! a failover is replacing.
 
 use super::ancestry::Search;
 use super::catalog::{Catalog, Point, describe, set_id, this_site};
@@ -13,7 +13,7 @@ use super::source_space::SourceSpace;
 use super::status::{Status, clock_skew_seconds};
 use super::store::{StateLock, Store, json_text};
 use super::upload::{Base, Counts, Snapshots, Upload};
-use crate::rules::manifest::{Gaps, Image, Manifest};
+use crate::rules::manifest::{Gaps, Image, MAX_MANIFEST_BYTES, Manifest};
 use crate::rules::message::{Ancestor, Begin, Hello, Message, Method, Reason, Refusal, Site, unexpected};
 use crate::rules::primary::{Primary, Role, SetState};
 use crate::rules::retention::DAY_MS;
@@ -74,7 +74,7 @@ struct Peer<'a> {
     has_accepted: bool,
     /// The recovery points that both sites have.
     common: Vec<Point>,
-    site: Option<Site>,
+    site: Site,
     lacking: Option<Vec<String>>,
     clock_skew_seconds: Option<u64>,
 }
@@ -104,7 +104,7 @@ pub(crate) fn hello_to(target: &Target, state: &SetState, timeout: Duration) -> 
         keep_days: None,
         interval_seconds: None,
         timeout_ms: u64::try_from(timeout.as_millis())?,
-        time_ms: Some(now_ms()),
+        time_ms: now_ms(),
     })
 }
 
@@ -131,10 +131,7 @@ impl<'a> Round<'a> {
                 then 'luna replica failover {directory} --replace' on this one. To override it with this site's images, send once with --claim"
             )
         } else if set.state.is_restoring {
-            format!(
-                "'luna replica failover {directory}' or \
-            'luna restore' was interrupted, so the images may not belong together; run it again"
-            )
+            format!("'luna replica failover {directory}' was interrupted, so the images may not belong together; run it again")
         } else {
             return Ok(set);
         };
@@ -192,7 +189,7 @@ impl<'a> Round<'a> {
             ..hello_to(&connection.target, &state, self.options.timeout)?
         }))?;
         let Message::Inventory(inventory) = link.receive()? else { bail!(unexpected()) };
-        let clock_skew_seconds = clock_skew_seconds(inventory.site.as_ref().map(|site| site.time_ms));
+        let clock_skew_seconds = clock_skew_seconds(inventory.site.time_ms);
         if !self.options.claims {
             let former = former_members(Some(&stored), &self.catalog.points(self.store)?, &self.store.volume);
             self.selection.require_overlap(inventory.images.iter().map(String::as_str), &former, &connection.target.to_string())?;
@@ -241,7 +238,7 @@ impl<'a> Round<'a> {
         }
         set.state.successor = Some(Primary {
             epoch: set.state.primary.epoch + 1,
-            volume: peer.site.as_ref().map_or_else(|| "0".repeat(32), |site| site.volume.clone()),
+            volume: peer.site.volume.clone(),
             host: peer.connection.target.site().chars().take(63).collect(),
             since_ms: now_ms(),
         });
@@ -278,7 +275,7 @@ impl<'a> Round<'a> {
         state.sequence += 1;
         state.remember_paths(selection.images.iter().map(|image| image.entry.path.as_str()));
         let image = |(image, size): (&Selected, u64)| Image { size, ..image.entry.clone() };
-        let manifest = Manifest {
+        let mut manifest = Manifest {
             name,
             time_ms,
             primary: state.primary.clone(),
@@ -298,6 +295,12 @@ impl<'a> Round<'a> {
         };
         state.disks = members(&manifest, &self.store.volume);
         set.lock.write_state(state)?;
+        if json_text(&manifest)?.len() > MAX_MANIFEST_BYTES {
+            luna_client::progress::warn("the ACLs of this VM do not fit into a recovery point, so only root can use its restored images");
+            for image in &mut manifest.images {
+                *image = Image { mode: image.mode & 0o700, rights: None, directory_rights: None, ..image.clone() };
+            }
+        }
         let text = json_text(&manifest)?;
         // A manifest that cannot be parsed would never be deleted.
         let manifest = Manifest::parse(text.as_bytes()).context("cannot describe the recovery point")?;
@@ -367,13 +370,12 @@ impl<'a> Round<'a> {
     }
 
     fn find_ancestor(&self, image: &Image, new: &File, peer: &Peer<'_>) -> Option<(Ancestor, File)> {
-        let site = peer.site.as_ref()?;
         let mut search = Search::new(image, new);
         if let Some(newest) = peer.common.last() {
             search.try_point(self.store, newest, &peer.connection.target.directory);
         }
         if search.best.is_none() {
-            search.try_other_sets(self.store, &site.volume);
+            search.try_other_sets(self.store, &peer.site.volume);
         }
         search.best
     }
@@ -384,10 +386,9 @@ impl<'a> Round<'a> {
         if !set.state.primary.is_same(&point.manifest.primary) {
             return Ok(());
         }
-        let peer_ms = peer.site.as_ref().map_or_else(now_ms, |site| site.time_ms);
         let previous_ms = Status::read(self.store)?.newest_time_ms.unwrap_or(0);
         if set.state.confirmed_ms.is_none() {
-            set.state.confirmed_ms = Some(now_ms().max(peer_ms));
+            set.state.confirmed_ms = Some(now_ms().max(peer.site.time_ms));
             set.lock.write_state(&set.state)?;
         }
         set.lock.update_status(|status| {
@@ -396,13 +397,13 @@ impl<'a> Round<'a> {
             status.error = None;
             status.manifest = Some(Manifest::clone(&point.manifest));
             status.delivered_ms = Some(now_ms());
-            status.target.clone_from(&peer.site);
+            status.target = Some(peer.site.clone());
             status.lacking.clone_from(&peer.lacking);
             status.clock_skew_seconds = peer.clock_skew_seconds;
         })?;
         // What this site received before a failover remains a way back until the other site has built up a history of its own.
         // No single reading of a clock ends that time.
-        let agreed_ms = now_ms().min(peer_ms).min(previous_ms);
+        let agreed_ms = now_ms().min(peer.site.time_ms).min(previous_ms);
         let protected_ms = set.state.confirmed_ms.map_or(0, |confirmed_ms| agreed_ms.saturating_sub(confirmed_ms));
         let has_history_expired = protected_ms > i64::from(set.state.keep_days) * DAY_MS;
         let is_own = |old: &Point| old.manifest.primary.is_same(&set.state.primary);

@@ -67,6 +67,6 @@ impl StateLock<'_> {
 }
 
 /// How far the clock of the other site, which it has just sent, is from this one's. `None` if they agree.
-pub(super) fn clock_skew_seconds(peer_time_ms: Option<i64>) -> Option<u64> {
-    Some(peer_time_ms?.abs_diff(now_ms()) / 1000).filter(|seconds| *seconds > MAX_CLOCK_SKEW_SECONDS)
+pub(super) fn clock_skew_seconds(peer_time_ms: i64) -> Option<u64> {
+    Some(peer_time_ms.abs_diff(now_ms()) / 1000).filter(|seconds| *seconds > MAX_CLOCK_SKEW_SECONDS)
 }

@@ -9,7 +9,7 @@ use luna_client::held_locks::HeldLock;
 use luna_client::mounts::{self, Mount};
 use luna_client::replacement::{Durability, LockCheck, Replacement};
 use luna_client::snapshots::attribute::{path_of, volume_of};
-pub(crate) use luna_format::lock_files::{RECEIVE_LOCK, SEND_LOCK, SERVICE_LOCK};
+pub(crate) use luna_format::lock_files::{RECEIVE_LOCK, SEND_LOCK};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 use serde::Serialize;

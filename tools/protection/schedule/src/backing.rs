@@ -1,6 +1,6 @@
 //! Keeps the snapshots that are backing files from expiring, which would destroy the disks that build on them.
 //!
-//! Invariant: a run deletes nothing before it has read the headers of all its images.
+//! Invariant: a run deletes nothing before it has read the headers of all images on the volume.
 
 use super::mark;
 use anyhow::{Context, Result};
@@ -10,37 +10,15 @@ use luna_client::images::vm::FileId;
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::new_file::make_durable;
 use luna_client::vms::Inventory;
+use luna_client::vms::overlays::{Dependents, Need};
 use luna_client::{concurrent, progress};
-use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// The backing files of all images of a run. Most runs delete nothing, so the search waits for the first question.
-#[derive(Default)]
-pub(super) struct BackingFiles {
-    trees: Vec<PathBuf>,
-    found: OnceCell<BTreeSet<PathBuf>>,
-}
-
-impl BackingFiles {
-    /// The group that is being pruned, and those before it, have already kept theirs. So only directory trees need a search.
-    pub(super) fn below(trees: &BTreeSet<PathBuf>) -> Self {
-        Self { trees: trees.iter().cloned().collect(), found: OnceCell::new() }
-    }
-
-    pub(super) fn contains(&self, snapshot: &Path) -> Result<bool> {
-        let search = || self.trees.iter().flat_map(|tree| needed_below(tree)).collect();
-        if self.found.get_or_init(search).contains(snapshot) {
-            return Ok(true);
-        }
-        Note::of(snapshot)?.map_or(Ok(false), |note| note.exists())
-    }
-}
-
-fn needed_below(tree: &Path) -> BTreeSet<PathBuf> {
-    let Ok(mut inventory) = Inventory::holding(tree) else { return BTreeSet::new() };
-    let sources = inventory.users_of(tree);
-    needed_by(&inventory, &Vec::from_iter(sources))
+/// Why a snapshot that has expired must stay, if it must.
+pub(super) fn need_for(dependents: &Dependents, snapshot: &Path) -> Result<Option<Need>> {
+    let is_noted = Note::of(snapshot)?.map_or(Ok(false), |note| note.exists())?;
+    if is_noted { Ok(Some(Need::BackingFile)) } else { dependents.need_for(snapshot) }
 }
 
 /// A VM that cannot be examined is reported by its own job.

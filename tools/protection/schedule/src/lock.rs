@@ -18,7 +18,7 @@ use std::{
 
 const FILE_NAME: &str = luna_format::lock_files::SCHEDULE_LOCK;
 /// A run needs seconds for a directory, but the lock of a failed host remains until that host is fenced.
-const MAX_WAIT: Duration = Duration::from_secs(300);
+const MAX_WAIT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Dropping it releases the lock.

@@ -21,7 +21,7 @@ use std::{
 
 /// The extended attribute with the mark: `SEQUENCE SCHEDULE.TIME`. The daemon stores it like any other.
 const MARK: &str = luna_client::snapshots::attribute::SCHEDULE_MARK;
-/// The extended attribute with the [`Terms`], as JSON. It is separate, because earlier releases would not recognize a longer mark.
+/// The extended attribute with the [`Terms`], as JSON. It is separate, because the format of the mark is stored data and cannot grow.
 const TERMS: &str = "user.luna.schedule-terms";
 /// More than a sequence number and a file name need.
 const MAX_MARK_BYTES: usize = 512;

@@ -11,7 +11,7 @@ pub enum Outcome {
     Deleted,
     /// The policy still needs it.
     Kept,
-    /// It has expired, but is immutable, append-only or a backing file.
+    /// It has expired, but is immutable, append-only, locked or a backing file.
     Held,
     /// Its image no longer exists, or it is the last one of a file that another has replaced.
     Orphaned,

@@ -67,7 +67,7 @@ impl FromStr for Policy {
         for rule in text.split([',', ';', ' ', '\t']).filter(|rule| !rule.is_empty()) {
             let (word, count) = rule.split_once('=').context("expected a list such as hourly=24,daily=7,weekly=4")?;
             // Proxmox VE, restic and Borg spell the periods with this prefix.
-            let word = word.strip_prefix("keep-").unwrap_or(word);
+            let word = word.trim_prefix("keep-");
             let index = PERIODS.iter().position(|(name, _)| *name == word);
             let index = index.with_context(|| format!("unknown period '{word}'; use hourly, daily, weekly or monthly"))?;
             let count = count.parse().map_err(|_| anyhow!("'{count}' is not a number of snapshots"))?;

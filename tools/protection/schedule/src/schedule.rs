@@ -7,7 +7,7 @@
 //! - The snapshots record their retention, and a run keeps at least that unless it is told to shorten it.
 //! - A failure affects only its own group of images. The run continues with the others.
 
-use super::backing::{BackingFiles, keep_backing_file};
+use super::backing::{keep_backing_file, need_for};
 use super::findings::Findings;
 use super::groups::{Group, Inventory, batches, is_gone, subdirectories};
 use super::lock::DirectoryLock;
@@ -21,6 +21,7 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::file_flags::require_unprotected;
 use luna_client::held_locks;
+use luna_client::images::lost_writes;
 use luna_client::images::vm::{FileId, VmFiles};
 use luna_client::lun_check::{Patience, require_lun};
 use luna_client::mounts;
@@ -29,6 +30,7 @@ use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::create::{self, MAX_IMAGES, file_name};
 use luna_client::snapshots::new_file::{make_durable, remove_left};
 use luna_client::snapshots::source::Source;
+use luna_client::vms::overlays::{Dependents, Need};
 use luna_lun::Reminder;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -56,6 +58,8 @@ pub struct Schedule<'a> {
     pub shortens: bool,
     /// Take snapshots even if none are due.
     pub is_forced: bool,
+    /// Accept named images that an overlay has superseded.
+    pub ignores_overlays: bool,
     /// Whether to wait for an unreachable LUN.
     pub patience: Patience,
 }
@@ -75,7 +79,7 @@ impl Schedule<'_> {
                 Err(error) => recorder.fail(error),
             }
         }
-        let backing = BackingFiles::below(&roots);
+        let dependents = Dependents::default();
         let mut jobs = Vec::new();
         if let Some(first) = images.first().cloned() {
             let mut findings = Findings::default();
@@ -83,7 +87,11 @@ impl Schedule<'_> {
             if count > MAX_IMAGES {
                 recorder
                     .fail(anyhow!("cannot snapshot {count} images atomically: the limit is {MAX_IMAGES}; specify their directory instead"));
-            } else if let Err(error) = self.run_group(&Group::Images(images), &backing, &mut findings, &mut recorder) {
+            } else if !self.ignores_overlays
+                && let Err(error) = luna_guests::require_newest_layers(&Vec::from_iter(images.clone()))
+            {
+                recorder.fail(error);
+            } else if let Err(error) = self.run_group(&Group::Images(images), &dependents, &mut findings, &mut recorder) {
                 recorder.fail(error);
             }
             // A path that was not found may be one of these images.
@@ -93,7 +101,7 @@ impl Schedule<'_> {
         for root in roots.iter().filter(|root| !root.ancestors().skip(1).any(|above| roots.contains(above) && is_reached(above, root))) {
             let mut findings = Findings::default();
             let errors_before = recorder.report.errors.len();
-            self.run_tree(root, &backing, &mut findings, &mut recorder);
+            self.run_tree(root, &dependents, &mut findings, &mut recorder);
             findings.error = recorder.error_after(errors_before);
             jobs.push((root.clone(), findings));
         }
@@ -114,20 +122,20 @@ impl Schedule<'_> {
         let committed = if vm.defects.is_empty() { vm.committed.clone() } else { BTreeSet::new() };
         let group =
             Group::Vm { images: vm.disks().map(|disk| disk.path.clone()).collect(), directories: vm.directories.clone(), committed };
-        if let Err(error) = self.run_group(&group, &BackingFiles::default(), &mut findings, &mut recorder) {
+        if let Err(error) = self.run_group(&group, &Dependents::default(), &mut findings, &mut recorder) {
             recorder.fail(error);
         }
         conclude(recorder.report, vec![&mut findings])
     }
 
     /// Runs the schedule for a directory and for each one below it.
-    fn run_tree(&self, root: &Path, backing: &BackingFiles, findings: &mut Findings, recorder: &mut Recorder<'_>) {
+    fn run_tree(&self, root: &Path, dependents: &Dependents, findings: &mut Findings, recorder: &mut Recorder<'_>) {
         let mut is_complete = true;
         let mut pending = vec![root.to_owned()];
         while let Some(dir) = pending.pop() {
             let result = subdirectories(&dir).and_then(|below| {
                 pending.extend(below.into_iter().rev());
-                self.run_group(&Group::Directory(dir.clone()), backing, findings, recorder)
+                self.run_group(&Group::Directory(dir.clone()), dependents, findings, recorder)
             });
             // A VM may be destroyed during the run.
             if let Some(error) = result.err().filter(|_| !is_gone(&dir)) {
@@ -140,7 +148,7 @@ impl Schedule<'_> {
         }
     }
 
-    fn run_group(&self, group: &Group, backing: &BackingFiles, findings: &mut Findings, recorder: &mut Recorder<'_>) -> Result<()> {
+    fn run_group(&self, group: &Group, dependents: &Dependents, findings: &mut Findings, recorder: &mut Recorder<'_>) -> Result<()> {
         let mut inventory = group.inventory(self.name)?;
         let mut locks = Vec::new();
         let mut can_create = true;
@@ -167,11 +175,11 @@ impl Schedule<'_> {
         held_locks::require_all()?;
         let new = if is_creating { self.create_due(&mut inventory, retention, recorder) } else { None };
         findings.add(group, &inventory, self.is_dry_run);
-        self.prune(&inventory, backing, retention, new, recorder)?;
+        self.prune(&inventory, dependents, retention, new, recorder)?;
         if !self.is_dry_run {
             self.store_retention(&inventory, retention);
             for overlay in group.committed().filter(|overlay| is_gone(overlay)) {
-                self.prune_committed(overlay, &inventory, backing, recorder)?;
+                self.prune_committed(overlay, &inventory, dependents, recorder)?;
             }
         }
         self.report_orphans(&inventory, recorder)
@@ -245,9 +253,9 @@ impl Schedule<'_> {
         let now = Timestamp::from_second(Timestamp::now().as_second()).ok()?;
         let mut images = Vec::new();
         for image in inventory.histories.keys() {
-            // A name that is too long must not cost the other images their snapshots.
-            match self.snapshot_path(image, now) {
-                Ok(_) => images.push(image.clone()),
+            // A name that is too long or a damaged image must not cost the other images their snapshots.
+            match self.snapshot_path(image, now).and_then(|_| lost_writes::require_none(image)) {
+                Ok(()) => images.push(image.clone()),
                 Err(error) => recorder.fail(error),
             }
         }
@@ -298,7 +306,7 @@ impl Schedule<'_> {
     fn prune(
         &self,
         inventory: &Inventory,
-        backing: &BackingFiles,
+        dependents: &Dependents,
         retention: Option<Policy>,
         new: Option<Stamp>,
         recorder: &mut Recorder<'_>,
@@ -324,7 +332,7 @@ impl Schedule<'_> {
                     make_durable(image)?;
                     is_synced = true;
                 }
-                match self.delete(&snapshot, backing) {
+                match self.delete(&snapshot, dependents) {
                     Ok(outcome) => recorder.add(outcome, &snapshot),
                     Err(_) if is_gone(&snapshot) => {}
                     Err(error) => recorder.fail(error),
@@ -335,7 +343,7 @@ impl Schedule<'_> {
     }
 
     /// Deletes the snapshots of a former overlay from the instants that this run has deleted for all images. They have lost their base.
-    fn prune_committed(&self, overlay: &Path, inventory: &Inventory, backing: &BackingFiles, recorder: &mut Recorder<'_>) -> Result<()> {
+    fn prune_committed(&self, overlay: &Path, inventory: &Inventory, dependents: &Dependents, recorder: &mut Recorder<'_>) -> Result<()> {
         let deleted: BTreeSet<PathBuf> = recorder.report.with(Outcome::Deleted).map(PathBuf::from).collect();
         for stamp in inventory.histories.values().flatten().collect::<BTreeSet<_>>() {
             let mut images = inventory.histories.iter().filter(|(_, history)| history.contains(stamp));
@@ -344,20 +352,26 @@ impl Schedule<'_> {
                 continue;
             };
             if mark::read(&snapshot, self.name)?.is_some_and(|scheduled| scheduled.stamp == *stamp) {
-                recorder.add(self.delete(&snapshot, backing)?, &snapshot);
+                recorder.add(self.delete(&snapshot, dependents)?, &snapshot);
             }
         }
         Ok(())
     }
 
-    fn delete(&self, snapshot: &Path, backing: &BackingFiles) -> Result<Outcome> {
+    fn delete(&self, snapshot: &Path, dependents: &Dependents) -> Result<Outcome> {
         // It may have turned out to be a backing file since it was listed.
         if !mark::is_marked(snapshot)? || require_unprotected(snapshot).is_err() {
             return Ok(Outcome::Held);
         }
-        if backing.contains(snapshot)? {
-            if !self.is_dry_run {
-                keep_backing_file(snapshot)?;
+        if let Some(need) = need_for(dependents, snapshot)? {
+            let shown = escaped(snapshot);
+            match need {
+                Need::BackingFile if self.is_dry_run => {}
+                Need::BackingFile => keep_backing_file(snapshot)?,
+                Need::Locked => progress::notice(format!("{shown} has expired, but stays while a process has it locked; see 'luna disks'")),
+                Need::PossibleBackingFile(obstacle) => {
+                    progress::notice(format!("{shown} has expired, but stays because it may be a backing file: {obstacle}"));
+                }
             }
             return Ok(Outcome::Held);
         }

@@ -1,4 +1,4 @@
-//! The saved state keeps the format that earlier releases write, and no value is lost in decoding.
+//! The saved state keeps the format that the previous release writes, and no value is lost in decoding.
 
 use super::*;
 use serde_json::{Value, json};

@@ -108,7 +108,7 @@ Examples:
         #[arg(long)]
         restores: bool,
     },
-    /// Accept an empty directory as a repository, after its share was replaced
+    /// Accept a directory as a repository: after its share was replaced, or although it is on the system disk
     #[command(after_help = "Examples:
   luna backup init /mnt/backup")]
     Init {
@@ -140,6 +140,9 @@ pub struct RunArgs {
     /// How often you run this command, so that 'luna status' can report a late backup [default: unchanged, at first 1d]
     #[arg(long, value_name = "TIME", value_parser = values::long_time)]
     pub expect_every: Option<Duration>,
+    /// Accept an image even if its VM writes to an overlay on it, whose data the copy then lacks
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
+    pub ignore_overlays: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -198,9 +201,12 @@ pub struct MountArgs {
     /// The volume of the VM, as for 'restore'
     #[arg(long)]
     pub volume: Option<PathBuf>,
-    /// Let all users of this host read the images, as QEMU must if you attach one to a VM
+    /// Let libvirt's QEMU read the images, and the users who could read them on the volume
     #[arg(long)]
     pub allow_other: bool,
+    /// Mount a backup even if it has failed its verification
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
+    pub ignore_checksums: bool,
     /// Show what would be mounted
     #[arg(long)]
     pub dry_run: bool,

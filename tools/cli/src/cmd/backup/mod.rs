@@ -93,6 +93,7 @@ fn back_up(args: &RunArgs) -> Result<()> {
             keep_periods: Counts::new(),
             chain,
             compresses: args.compress,
+            ignores_overlays: args.ignore_overlays,
         };
         let filling = |record: &_| luna_protect::filling::before_copy(&store, record, &backup.paths);
         let result = backup.run_recorded(args.expect_every.map(|interval| interval.as_secs()), filling).map(|finished| {
@@ -196,14 +197,6 @@ fn release(args: &HoldArgs, includes_restores: bool) -> Result<()> {
         let choice = args.at.as_deref().map(|at| Choice::find(&catalog, set, Some(at))).transpose()?;
         let chosen = choice.as_ref().map(|choice| &choice.backup);
         let mut backups = Vec::new();
-        // Releases before 0.6.0 took a time without a date for one of today, and a script must not release more than it did then.
-        let of_today = args.at.as_ref().and_then(|at| Choice::find(&catalog, set, Some(&format!("today {at}"))).ok());
-        if let Some((chosen, of_today)) = chosen.zip(of_today)
-            && chosen.name != of_today.backup.name
-        {
-            progress::notice(format!("--at can mean {} or {}; give it a name, or a time with its day", chosen.name, of_today.backup.name));
-            return Ok(HoldOutcome { held: false, backups });
-        }
         for earlier in catalog.earlier_history(set) {
             for backup in earlier.backups.iter().filter(|backup| chosen.is_none_or(|chosen| chosen.name == backup.name)) {
                 if holds::release_earlier(set, &earlier, backup)? {

@@ -9,6 +9,7 @@ use luna_backup::restore::Wanted;
 use luna_backup::restore::choice::Choice;
 use luna_backup::restore::destination::Destination;
 use luna_backup::selector::Selector;
+use luna_backup::view::ViewOptions;
 use luna_client::escape::escaped;
 use luna_client::limited::own_command;
 use luna_client::local_time::{from_unix_ms, warn_if_in_future};
@@ -29,12 +30,13 @@ pub(super) fn run(args: &MountArgs) -> Result<()> {
     let wanted = Wanted::find(&selector, &destination, args.at.as_deref(), false)?;
     wanted.failures.into_iter().try_for_each(|(vm, error)| Err(error.context(format!("cannot mount a backup of {vm}"))))?;
     let [choice] = &wanted.choices[..] else { bail!("{} has {} VMs; specify one of them", escaped(&args.vm), wanted.choices.len()) };
+    let options = ViewOptions { allows_others: args.allow_other, accepts_damage: args.ignore_checksums };
     if args.dry_run {
-        luna_backup::view::plan(choice, &destination.path)?.preview().steps.iter().for_each(progress::notice);
+        luna_backup::view::plan(choice, &destination.path, options)?.preview().steps.iter().for_each(progress::notice);
         print(choice, &destination.path, args);
         return Ok(());
     }
-    luna_backup::view::serve(choice, &destination.path, args.allow_other, || {
+    luna_backup::view::serve(choice, &destination.path, options, || {
         print(choice, &destination.path, args);
         if args.detached {
             detach().unwrap_or_else(|error| progress::warn(format!("cannot continue in the background: {error}")));
@@ -69,7 +71,7 @@ fn detach() -> std::io::Result<()> {
 fn run_in_background(args: &MountArgs) -> Result<()> {
     let mut command = own_command("backup");
     command.args(["mount", "--detached"]).args(args.json.then_some("--json")).args(args.at.as_ref().map(|at| format!("--at={at}")));
-    command.args(args.allow_other.then_some("--allow-other"));
+    command.args(args.allow_other.then_some("--allow-other")).args(args.ignore_checksums.then_some("--ignore-checksums"));
     if let Some(volume) = &args.volume {
         command.arg("--volume").arg(volume);
     }

@@ -11,13 +11,14 @@ use luna_client::luns::content::{existing_content, require_unused_here};
 use luna_client::luns::open;
 use luna_control::Command;
 use luna_format::superblock::COMPAT_UNSAFE_DISCARD;
+use luna_label::content::{Found, identify};
 use luna_label::superblock::{SuperblockError, read_superblock};
-use luna_lun::Disk;
+use luna_lun::{Disk, LunSpec};
 use std::path::Path;
 use std::time::Duration;
 
 /// The daemon may wait for a command of another host.
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
+const VERDICT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Describes the LUN's content, or returns `None` if it is empty or another host has begun to test it. Fails if the LUN must not be
 /// overwritten. Writes nothing.
@@ -30,7 +31,7 @@ pub(super) fn examine(name: &str) -> Result<Option<String>> {
     // the mark is read again, because another host may have begun meanwhile
     let known = existing_content(disk).with_context(unreadable)?;
     let content = match known.filter(|_| !mark::is_set(disk).unwrap_or(false)) {
-        None => hidden_data(disk).with_context(unreadable)?,
+        None => hidden_data(name, disk).with_context(unreadable)?,
         known => known,
     };
     let Some(content) = content else { return Ok(None) };
@@ -53,9 +54,22 @@ fn testing_hosts(disk: &dyn Disk) -> Result<Vec<String>> {
     Ok(if mark::is_set(disk)? { luna_certify::running_hosts(disk)? } else { Vec::new() })
 }
 
-fn hidden_data(disk: &dyn Disk) -> Result<Option<String>> {
+/// Fails unless a LUN without a known signature is empty. The data that a volume has left on a LUN when it gave it up does not count.
+/// `result` tells the user what the caller has left undone.
+pub fn require_empty(name: &str, disk: &dyn Disk, result: &str) -> Result<()> {
+    let unreadable = || format!("cannot read LUN {name}");
+    let content = match existing_content(disk).with_context(unreadable)? {
+        None if luna_label::luns::label(disk).with_context(unreadable)?.is_none() => hidden_data(name, disk).with_context(unreadable)?,
+        known => known,
+    };
+    let Some(content) = content else { return Ok(()) };
+    bail!("LUN {name} holds {content}; {result}. Check that it is the right LUN; if so, use --force to overwrite it")
+}
+
+fn hidden_data(name: &str, disk: &dyn Disk) -> Result<Option<String>> {
+    let spec: LunSpec = luna_client::luns::find::lun(name)?.parse()?;
     let bar = indicatif::ProgressBar::new(1).with_style(bar_style("scanning for data"));
-    let found = luna_certify::foreign_data(disk, &mut |done, all| {
+    let found = luna_certify::foreign_data(disk, &|offset| luna_lun::holes::next_data(&spec, offset), &mut |done, all| {
         bar.set_length(all as u64);
         bar.set_position(done as u64);
     });
@@ -92,8 +106,8 @@ pub fn require_no_run(name: &str, disk: &dyn Disk, result: &str) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the volume on `dir` must not use this LUN, because it is being tested or was found unsafe. If it may use one whose discards are
-/// unsafe, the volume first records that verdict.
+/// Fails if the volume on `dir` must not use this LUN, because it is being tested, was found unsafe or holds data. If it may use one whose
+/// discards are unsafe, the volume first records that verdict.
 pub fn require_fit(dir: &Path, name: &str, is_forced: bool) -> Result<()> {
     // the daemon says why a LUN cannot be opened
     let Ok(lun) = open::open_one(name, true) else { return Ok(()) };
@@ -106,6 +120,10 @@ pub fn require_fit(dir: &Path, name: &str, is_forced: bool) -> Result<()> {
     let found = format!("luna certify has found {name} unsafe: {}; nothing was changed", failed.join(", ").replace(char::is_control, "?"));
     ensure!(!discards || !has_bad_discards, "{found}. Mount with -o nodiscard on all hosts first");
     ensure!(is_forced || failed.is_empty(), "{found}. Use --force to accept it anyway");
+    // The daemon judges whatever has a signature, which may be its own unfinished work.
+    if !is_forced && identify(&*lun.disk)? == Found::Nothing {
+        require_empty(name, &*lun.disk, "nothing was changed")?;
+    }
     if has_bad_discards {
         daemon::ask_recent::<serde_json::Value>(dir, &Command::ForbidDiscards, VERDICT_TIMEOUT)?;
         eprintln!(

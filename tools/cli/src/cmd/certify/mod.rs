@@ -12,10 +12,11 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use luna_certify::{Options, Run, Verdict};
+use luna_client::snapshots::names::dir_of;
 use luna_lun::{Disk, LunSpec, device};
 use operator::{Program, Terminal, Tracked};
 use std::io::{IsTerminal, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
@@ -173,7 +174,7 @@ fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()>
         );
     }
     if let Some(file) = &args.report {
-        let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let dir = dir_of(file);
         let is_lun = matches!(spec, LunSpec::Path(path) if path.canonicalize().ok() == file.canonicalize().ok());
         let is_device = file.metadata().is_ok_and(|meta| std::os::unix::fs::FileTypeExt::is_block_device(&meta.file_type()));
         ensure!(!is_lun && !is_device && !file.is_dir(), "--report {}: give a file for the report, such as array.json", file.display());

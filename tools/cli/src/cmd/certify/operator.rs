@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 /// A step is skipped if its prompt is not answered within this time.
-const PROMPT_TIMEOUT: Duration = Duration::from_secs(300);
+const PROMPT_TIMEOUT: Duration = Duration::from_mins(5);
 /// The exit status with which the program skips a step.
 const SKIP_EXIT_STATUS: i32 = 3;
 

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the volume gets the most conservative advice of all its LUNs, and never a weaker fencing method.
 
+use anyhow::{Result, ensure};
 use luna_certify::Advice;
 use luna_certify::mark::Certificate;
 use luna_format::cluster::{FEATURE_LEVEL, Settings};
@@ -20,7 +21,7 @@ impl Preset {
     }
 
     fn advice(&self) -> Advice {
-        let all = self.luns.iter().map(|(_, one)| one.as_ref().map(|one| one.advice).unwrap_or_default());
+        let all = self.luns.iter().map(|(_, one)| one.as_ref().map_or_default(|one| one.advice));
         Advice { discard: all.clone().all(|advice| advice.discard), ..all.fold(Advice::default(), Advice::and) }
     }
 
@@ -29,34 +30,36 @@ impl Preset {
     }
 
     /// The compatible features and the settings of the volume.
-    pub fn for_volume(&self, is_compatible: bool) -> (u64, Settings) {
+    pub fn for_volume(&self) -> (u64, Settings) {
         let advice = self.advice();
-        let mut settings = Settings::default();
+        let mut settings = Settings { level: FEATURE_LEVEL, ..Settings::default() };
         for (key, seconds) in [("lease", advice.lease_s), ("failover", advice.failover_s)] {
             // a value outside the range leaves the default
             let _ = settings.set(key, u64::from(seconds.unwrap_or(0)) * 1000);
         }
-        if settings != Settings::default() && !is_compatible {
-            // the first host raises the level only in a volume without records
-            settings.level = FEATURE_LEVEL;
-        }
-        let level_bit = if is_compatible { 0 } else { COMPAT_NEWEST_LEVEL };
         let discard_bit = match (self.has_unsafe_discards(), advice.discard) {
             (true, _) => COMPAT_UNSAFE_DISCARD,
             (false, true) => COMPAT_DISCARD,
             (false, false) => 0,
         };
-        (level_bit | discard_bit, settings)
+        (COMPAT_NEWEST_LEVEL | discard_bit, settings)
     }
 
-    /// Names the LUNs that were found unsafe.
-    pub fn warn(&self) {
+    /// Fails if a LUN was found unsafe. With `is_forced`, it only names those LUNs.
+    pub fn require_safe(&self, is_forced: bool) -> Result<()> {
         for (lun, failed) in
             self.luns.iter().filter_map(|(lun, one)| Some((lun, &one.as_ref()?.failed))).filter(|(_, failed)| !failed.is_empty())
         {
             let failed = failed.join(", ").replace(char::is_control, "?");
-            eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; see {}", luna_client::manual::page("certify.md"));
+            let found = format!("luna certify has found {lun} unsafe: {failed}");
+            let page = luna_client::manual::page("certify.md");
+            ensure!(
+                is_forced,
+                "{found}; nothing was written. Correct that and certify it again, as {page} says, or use --force to accept it"
+            );
+            eprintln!("luna: warning: {found}; see {page}");
         }
+        Ok(())
     }
 
     /// Prints the settings that the volume has received.
@@ -100,13 +103,14 @@ mod tests {
             })
         };
         preset.add("a", certified(None, None));
-        assert_eq!(preset.for_volume(false), (COMPAT_NEWEST_LEVEL | COMPAT_DISCARD, Settings::default()));
+        let plain = Settings { level: FEATURE_LEVEL, ..Settings::default() };
+        let settings = Settings { lease_ms: 30_000, ..plain };
+        assert_eq!(preset.for_volume(), (COMPAT_NEWEST_LEVEL | COMPAT_DISCARD, plain));
         preset.add("b", certified(Some(30), Some(9999)));
-        assert_eq!(preset.for_volume(true), (COMPAT_DISCARD, Settings { lease_ms: 30_000, ..Settings::default() }));
+        assert_eq!(preset.for_volume(), (COMPAT_NEWEST_LEVEL | COMPAT_DISCARD, settings));
         preset.add("c", None);
-        let settings = Settings { lease_ms: 30_000, level: FEATURE_LEVEL, ..Settings::default() };
-        assert_eq!(preset.for_volume(false), (COMPAT_NEWEST_LEVEL, settings));
+        assert_eq!(preset.for_volume(), (COMPAT_NEWEST_LEVEL, settings));
         preset.add("d", Some(Certificate::of_unsafe_discards()));
-        assert_eq!(preset.for_volume(false), (COMPAT_NEWEST_LEVEL | COMPAT_UNSAFE_DISCARD, settings));
+        assert_eq!(preset.for_volume(), (COMPAT_NEWEST_LEVEL | COMPAT_UNSAFE_DISCARD, settings));
     }
 }

@@ -1,5 +1,6 @@
 //! The report as text: the LUN, one line for each check, and the verdict.
 
+use crate::output::at_spaces;
 use luna_certify::{Finding, Grade, ONLY_SAN, Report, Verdict};
 use luna_client::size::human;
 use std::fmt::Write;
@@ -56,14 +57,8 @@ fn lines(one: &Finding, width: usize) -> Vec<String> {
 }
 
 pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace().map(|word| word.replace(char::is_control, "?")) {
-        match lines.last_mut().filter(|line| line.len() + word.len() < width) {
-            Some(line) => *line += &format!(" {word}"),
-            None => lines.push(word),
-        }
-    }
-    lines
+    let words = Vec::from_iter(text.split_whitespace()).join(" ").replace(char::is_control, "?");
+    textwrap::wrap(&words, at_spaces(width)).into_iter().filter(|line| !line.is_empty()).map(String::from).collect()
 }
 
 fn verdict(report: &Report, lun: &str) -> Vec<String> {

@@ -5,7 +5,7 @@ use luna_recovery::Overrides;
 use luna_replication::restore::Allowances;
 
 /// One for each check, and `--force`.
-#[derive(Clone, Copy, Debug, Default, clap::Args)]
+#[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Checks {
     /// Fail over even if one of the sites may have newer data
     ///

@@ -1,9 +1,9 @@
-//! The exit status of `luna send` and `luna restore`.
+//! The exit status of `luna send` and `luna replica`.
 
 use crate::output::finish;
 use luna_replication::decision::NeedsDecision;
 
-/// The service unit does not restart a command that exits with it.
+/// Tells a script that no retry can succeed before an administrator has decided.
 const EXIT_STATUS: u8 = 3;
 
 /// Prints the error, if there is one, and returns the exit status.

@@ -2,7 +2,7 @@
 
 mod checks;
 pub mod exit;
+mod points;
 pub mod receive;
 pub mod replica;
-pub mod restore;
 pub mod send;

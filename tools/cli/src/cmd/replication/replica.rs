@@ -1,18 +1,23 @@
 //! `luna replica`: one subcommand for each thing that can be done with recovery points.
 
 use super::checks::Checks;
-use super::restore::{self, RestoreArgs};
+use super::points::{self, Pruning, Request, Scope, Work};
 use crate::cmd::patience::Patience;
 use crate::output::print_json;
 use anyhow::{Result, ensure};
+use luna_backup::repository::Repository;
 use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun_of;
 use luna_client::vms::selection::require_unambiguous_path;
 use luna_guests::recovery::NewVm;
 use luna_replication::list::{self, At, Guests};
-use luna_replication::prune::Before;
-use std::path::PathBuf;
+use luna_replication::restore::RestoreOptions;
+use std::path::{Path, PathBuf};
+
+/// For those who look for their backups among the replicas.
+pub const BACKUP_ADVICE: &str =
+    "to restore a VM from a backup, use 'luna vm restore REPOSITORY VM', which is the same as 'luna backup restore'";
 
 /// Arguments of `luna replica`.
 #[derive(Debug, clap::Args)]
@@ -92,15 +97,8 @@ Examples:
     Prune {
         #[command(flatten)]
         selection: Selection,
-        /// Delete what a failover to this time or recovery point, or to a later one, does not need. A day stands for its start
-        #[arg(long, value_name = "TIME", value_parser = Before::parse)]
-        before: Before,
-        /// Do not ask on a terminal if the time is in the future
-        #[arg(long)]
-        yes: bool,
-        /// Show what would be deleted, and change nothing
-        #[arg(long)]
-        dry_run: bool,
+        #[command(flatten)]
+        pruning: Pruning,
     },
 }
 
@@ -133,35 +131,39 @@ struct PointArgs {
 }
 
 impl Selection {
-    fn resolve(&self, guests: Guests) -> Result<RestoreArgs> {
+    /// Selects a replica directory or a tree of them, and does the work that `plan` derives from that directory and its scope.
+    fn run(&self, guests: Guests, plan: impl FnOnce(&Path, Scope) -> Result<(Scope, Work)>) -> Result<()> {
         let _lun = require_lun_of(&self.dir, Some(self.patience.into()))?;
-        let dir = self.vm.as_ref().map_or_else(|| Ok(self.dir.clone()), |vm| list::set_of_vm(&self.dir, vm, guests))?;
-        Ok(RestoreArgs {
-            all: list::sets_below(&dir)? != [dir.canonicalize()?],
-            dir,
-            prune: None,
-            yes: false,
-            dry_run: false,
-            list: false,
-            at: None,
-            into: None,
-            replace: false,
-            checks: Checks::default(),
-            new_name: None,
-            register: false,
-            is_selected_by_vm: self.vm.is_some(),
-            json: self.json,
-            patience: self.patience,
-        })
+        let is_repository = Repository::at(&self.dir).is_ok_and(|repository| repository.require_mounted().is_ok());
+        ensure!(!is_repository, "{} is a backup repository, not a replica directory; {BACKUP_ADVICE}", escaped(&self.dir));
+        let dir = match &self.vm {
+            Some(vm) => list::set_of_vm(&self.dir, vm, guests)?,
+            None => {
+                list::require_unambiguous_directory(&self.dir)?;
+                self.dir.clone()
+            }
+        };
+        let scope = if list::sets_below(&dir)? == [dir.canonicalize()?] { Scope::Set } else { Scope::Tree };
+        let (scope, work) = plan(&dir, scope)?;
+        points::run(&Request { dir, scope, work, prints_json: self.json })
     }
 
-    fn resolve_at(&self, point: &PointArgs) -> Result<RestoreArgs> {
-        let resolved = self.resolve(Guests::PresentAndFormer)?;
+    /// What a test and a failover have in common. `dir` is the selected directory.
+    fn restore_options(&self, dir: &Path, point: &PointArgs) -> Result<RestoreOptions> {
         let at = match &self.vm {
-            Some(vm) => list::point_of_guest(&resolved.dir, vm, point.at.clone())?,
+            Some(vm) => list::point_of_guest(dir, vm, point.at.clone())?,
             None => point.at.clone(),
         };
-        Ok(RestoreArgs { at, replace: point.replace, dry_run: point.dry_run, checks: point.checks, ..resolved })
+        Ok(RestoreOptions {
+            dir: dir.to_owned(),
+            // `latest` gets the same checks as no --at.
+            at: at.filter(|at| !matches!(at, At::Time(time) if *time == jiff::Timestamp::MAX)),
+            replace: point.replace,
+            allows: point.checks.allowances(),
+            overrides: point.checks.overrides(),
+            is_dry_run: point.dry_run,
+            ..RestoreOptions::default()
+        })
     }
 }
 
@@ -194,18 +196,19 @@ fn hand_over(selection: &Selection) -> Result<()> {
 
 /// Runs the command.
 pub fn run(args: &ReplicaArgs) -> Result<()> {
-    restore::run(&match &args.action {
-        Action::List(selection) => RestoreArgs { list: true, ..selection.resolve(Guests::PresentAndFormer)? },
-        Action::Test { selection, into, new_name, point } => {
-            let resolved = selection.resolve_at(point)?;
-            ensure!(new_name.is_none() || !resolved.all, "--as creates one VM; specify its ID or name after the directory");
-            let all = new_name.is_none() && (resolved.all || selection.vm.is_some());
-            RestoreArgs { into: Some(into.clone()), new_name: new_name.clone(), all, ..resolved }
-        }
-        Action::Failover { selection, point, register } => RestoreArgs { register: *register, ..selection.resolve_at(point)? },
-        Action::Handover(selection) => return hand_over(selection),
-        Action::Prune { selection, before, yes, dry_run } => {
-            RestoreArgs { prune: Some(before.clone()), yes: *yes, dry_run: *dry_run, ..selection.resolve(Guests::Present)? }
-        }
-    })
+    match &args.action {
+        Action::List(selection) => selection.run(Guests::PresentAndFormer, |_, scope| Ok((scope, Work::List))),
+        Action::Test { selection, into, new_name, point } => selection.run(Guests::PresentAndFormer, |dir, scope| {
+            let options = RestoreOptions { into: Some(into.clone()), new_name: new_name.clone(), ..selection.restore_options(dir, point)? };
+            ensure!(new_name.is_none() || scope == Scope::Set, "--as creates one VM; specify its ID or name after the directory");
+            // The copies of a VM that was selected by its name keep their paths, like those of all VMs.
+            let keeps_paths = new_name.is_none() && selection.vm.is_some();
+            Ok((if keeps_paths { Scope::Tree } else { scope }, Work::Restore(options)))
+        }),
+        Action::Failover { selection, point, register } => selection.run(Guests::PresentAndFormer, |dir, scope| {
+            Ok((scope, Work::Restore(RestoreOptions { registers: *register, ..selection.restore_options(dir, point)? })))
+        }),
+        Action::Handover(selection) => hand_over(selection),
+        Action::Prune { selection, pruning } => selection.run(Guests::Present, |_, scope| Ok((scope, Work::Prune(pruning.clone())))),
+    }
 }

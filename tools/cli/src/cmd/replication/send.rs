@@ -1,17 +1,14 @@
-//! `luna send`: its arguments, signals and output.
+//! `luna send`: its arguments and output.
 
 use crate::cmd::overrides::OVERRIDES;
 use crate::values;
 use anyhow::{Result, anyhow};
 use luna_client::escape::{escaped, json_line};
 use luna_client::failure::one_line;
-use luna_client::jobs::JobStore;
 use luna_client::local_time::{from_unix_ms, now_ms};
-use luna_client::signals;
 use luna_client::size::human;
 use luna_replication::rules::retention::MAX_KEEP_DAYS;
-use luna_replication::send::{Delivered, Event, NextStep, SendOptions, Target, send};
-use luna_supervisor::signals::act_as_daemon;
+use luna_replication::send::{Delivered, Event, SendOptions, Target, send};
 use std::{io::Write, path::PathBuf, time::Duration};
 
 /// Arguments of `luna send`.
@@ -20,12 +17,12 @@ use std::{io::Write, path::PathBuf, time::Duration};
     after_help = "Takes a crash-consistent recovery point of the images, and sends it to a Luna volume on another site over ssh. After the \
 first copy, only changes are sent, and an interrupted transfer resumes. Run 'luna replica failover' on the other site to fail over.
 
-With --every, start the same command on all hosts: one of them sends, and another takes over if it fails.
+To send recovery points regularly, use 'luna protect --replicate'.
 
 Exit status: 0 on success, 1 on failure, 3 if an administrator must decide, for example because the other site has taken over.
 
 Examples:
-  luna send /srv/vms/images/100 --to root@kvm-b1:/srv/vms/replica/100 --every 15min
+  luna send /srv/vms/images/100 --to root@kvm-b1:/srv/vms/replica/100
   luna send /srv/vms/web.raw --to /srv/vms/replica/web \\
       --via 'pv -qL 20M | ssh -C kvm-b1 luna receive'"
 )]
@@ -39,9 +36,6 @@ pub struct SendArgs {
     /// The replica directory on this volume [default: the same path as on the other site]
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// Send a recovery point at this interval, from 1s to 1d, until stopped [default without TIME: 15min]
-    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "15min", value_parser = parse_interval)]
-    pub every: Option<Duration>,
     /// How many days of recovery points the other site keeps from now on [default: unchanged; at first 7]
     #[arg(long, value_name = "DAYS", value_parser = parse_keep_days)]
     pub keep: Option<u32>,
@@ -52,13 +46,16 @@ pub struct SendArgs {
     #[arg(long)]
     pub check: bool,
     /// Make this site the primary one, even if the other site has newer data. Stop the VM and its replication there first
-    #[arg(long, conflicts_with = "every", help_heading = OVERRIDES, hide_short_help = true)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     pub claim: bool,
+    /// Accept an image even if its VM writes to an overlay on it, whose data the copy then lacks
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
+    pub ignore_overlays: bool,
     /// Confirm that the disks which have left the set are gone on purpose
-    #[arg(long, conflicts_with = "every")]
+    #[arg(long)]
     pub acknowledge: bool,
     /// Send the last recovery point of a planned failover: refuse images that are in use, and give up the primary role
-    #[arg(long = "final", conflicts_with = "every")]
+    #[arg(long = "final")]
     pub is_final: bool,
     /// Consider the link broken after this much silence, from 1s to 1h
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_timeout)]
@@ -74,9 +71,7 @@ pub(super) fn parse_keep_days(text: &str) -> Result<u32> {
 
 fn parse_target(text: &str) -> Result<Target> {
     let targets = values::replication_targets(text);
-    if targets.len() > 1 {
-        luna_client::progress::warn(format!("{text} is taken as one target; for several, write --to {}", targets.join(" --to ")));
-    }
+    anyhow::ensure!(targets.len() == 1, "these are several targets; write --to {}", targets.join(" --to "));
     Target::parse(text)
 }
 
@@ -103,30 +98,23 @@ pub fn run(args: &SendArgs) -> Result<()> {
         };
         return Err(clap::Error::raw(clap::error::ErrorKind::ValueValidation, escaped(problem) + "\n").into());
     }
-    if args.every.is_some() {
-        act_as_daemon(None)?;
-        signals::on_signal(signals::STOP, |_| std::process::exit(0))?;
-    }
     let options = SendOptions {
         images: args.images.clone(),
         targets: args.to.clone(),
         directory: args.dir.clone(),
-        interval: args.every,
+        interval: None,
         keep_days: args.keep,
         via: args.via.clone(),
         checks: args.check,
         claims: args.claim,
+        ignores_overlays: args.ignore_overlays,
         acknowledges: args.acknowledge,
         is_final: args.is_final,
         timeout: args.timeout,
     };
-    warn_of_overlays(&args.images);
     let result = send(&options, &|event| match event {
         Event::Delivered(delivered) => print_delivery(args, &delivered),
-        Event::Failed(error, NextStep::NextTarget) => print_failure(args, error, "; trying the next host"),
-        Event::Failed(error, NextStep::RetryAfter(pause)) => {
-            print_failure(args, error, &format!("; trying again in {} s", pause.as_secs()))
-        }
+        Event::Failed(error) => print_failure(args, error, "; trying the next host"),
     });
     if let Err(error) = &result
         && args.json
@@ -197,13 +185,4 @@ fn print(args: &SendArgs, text: &str, mut values: EventJson) {
     let line = if args.json { json_line(&values) } else { format!("{}  {text}", from_unix_ms(now_ms()).unwrap_or_default()) };
     // Replication goes on even if its log is closed or full.
     let _ = writeln!(std::io::stdout(), "{line}");
-}
-
-/// The command itself reports a path that leads nowhere.
-fn warn_of_overlays(arguments: &[PathBuf]) {
-    let located = arguments.iter().filter_map(|argument| JobStore::holding(argument).ok());
-    let (stores, images): (Vec<JobStore>, Vec<PathBuf>) = located.filter(|(_, path)| path.is_file()).unzip();
-    if let Some(store) = stores.first() {
-        luna_guests::Host::default().overlay_warnings(store, &images).unwrap_or_default().iter().for_each(luna_client::progress::warn);
-    }
 }

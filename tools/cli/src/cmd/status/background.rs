@@ -3,7 +3,7 @@
 use luna_client::size::human;
 use luna_control::counters::FileCounters;
 
-/// The name and the text of each row. Work that has no backlog gets none, and neither does the daemon of an earlier release.
+/// The name and the text of each row. Work that has no backlog gets none.
 pub(super) fn rows(counters: &FileCounters) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
     if counters.freeing_backlog_files > 0 {

@@ -19,12 +19,12 @@ use luna_client::size::human;
 use luna_control::state::{DiskState, MemberState};
 use luna_control::{
     Command, Reply, Status,
-    disks::Disks,
     reply::Forgotten,
     status::{Member, Outage, Volume},
 };
 use luna_health::assessment::{Assessment, metrics};
 use luna_health::ha::Ha;
+use luna_health::metrics::Sample;
 use luna_health::protection::Protection;
 use luna_health::replication::rows;
 use luna_health::replication::sets::Replication;
@@ -117,15 +117,15 @@ fn all_as_metrics(all: Vec<Mount>, absent: &[FstabEntry]) -> Result<()> {
     let mut replies: Vec<_> = all.iter().map(|mount| daemon::status(&mount.dir)).collect();
     luna_health::metrics::drop_shared_labels(replies.iter_mut().flatten().map(|reply| &mut reply.fields).collect());
     // Concurrently, so that the time limits of several volumes do not add up.
-    let (texts, errors): (Vec<_>, Vec<_>) = std::thread::scope(|scope| {
+    let (samples, errors): (Vec<_>, Vec<_>) = std::thread::scope(|scope| {
         let threads: Vec<_> = all.iter().zip(replies).map(|(mount, reply)| scope.spawn(|| metrics_of(&mount.dir, reply))).collect();
         threads.into_iter().flat_map(|thread| thread.join()).partition(Result::is_ok)
     });
     let of_absent = |entry: &FstabEntry| {
         let source = entry.source.to_string_lossy();
-        health_metric(source.strip_prefix("LABEL=").unwrap_or(&source), Health::Stopped)
+        health_metric(source.trim_prefix("LABEL="), Health::Stopped)
     };
-    print!("{}", luna_health::metrics::merge(&Vec::from_iter(texts.into_iter().flatten().chain(absent.iter().map(of_absent)))));
+    print!("{}", luna_health::metrics::text(&Vec::from_iter(samples.into_iter().flatten().chain(absent.iter().map(of_absent)))));
     errors.into_iter().find_map(Result::err).map_or(Ok(()), Err)
 }
 
@@ -204,7 +204,7 @@ fn show(args: &StatusArgs, target: &Path, absent: &[FstabEntry]) -> Result<()> {
         ensure!(!args.metrics || !mount.is_standalone(), "{name} is a standalone mount, which has no metrics");
         let reply = if args.metrics { daemon::status(&mount.dir) } else { daemon::prompt_status(&mount.dir) };
         if args.metrics {
-            print!("{}", metrics_of(&mount.dir, reply)?);
+            print!("{}", luna_health::metrics::text(&[metrics_of(&mount.dir, reply)?]));
             return Ok(());
         }
         if let Err(e) = &reply
@@ -244,29 +244,29 @@ fn ensure_root(e: &Error) -> Result<()> {
 }
 
 /// The metrics of the mount on `dir`. A daemon that has exited or lost its socket still gets its health, because missing metrics trigger no alert.
-fn metrics_of(dir: &Path, reply: Result<Reply<Status>>) -> Result<String> {
-    let text = reply.and_then(|status| metrics(dir, status));
-    let Err(e) = &text else { return text };
+fn metrics_of(dir: &Path, reply: Result<Reply<Status>>) -> Result<Sample> {
+    let sample = reply.and_then(|status| metrics(dir, status));
+    let Err(e) = &sample else { return sample };
     ensure_root(e)?;
     if !matches!(Absence::of(e), Some(Absence::Exited | Absence::SocketLost)) {
         // The daemon may only be slow.
-        return text;
+        return sample;
     }
     // unmounted meanwhile
-    let Some(mount) = mounts::at(dir)? else { return text };
+    let Some(mount) = mounts::at(dir)? else { return sample };
     Ok(health_metric(&mount.source, Assessment::without_reply(&mount, e).health))
 }
 
-fn health_metric(volume: &str, health: Health) -> String {
+fn health_metric(volume: &str, health: Health) -> Sample {
     let status = Status { volume: Volume { label: volume.into(), ..Volume::default() }, ..Status::default() };
-    luna_health::metrics::text(status, Disks::default(), Default::default(), health as u8)
+    Sample { status, health: health as u8, ..Sample::default() }
 }
 
 /// The first line, and two lines for each problem.
 fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
     let hosts = r.members.iter().filter(|m| m.state == MemberState::Member).count();
     let name = escaped(if r.volume.label.is_empty() { &r.volume.lun } else { &r.volume.label });
-    let space = r.space.as_ref().map_or(String::new(), |s| format!(", {} of {} free", human(s.free_bytes), human(s.total_bytes)));
+    let space = r.space.as_ref().map_or_default(|s| format!(", {} of {} free", human(s.free_bytes), human(s.total_bytes)));
     let hosts = match r.slot {
         _ if r.standalone.is_some() => "standalone mount (read-only, not in a cluster)".into(),
         None => r.state.to_string(),
@@ -293,11 +293,7 @@ fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
 
 /// Formats a volume ID as `luna mkfs` prints it. The daemon reports it without dashes.
 fn with_dashes(id: &str) -> String {
-    let is_plain_hex = id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
-    match u128::from_str_radix(id, 16) {
-        Ok(number) if is_plain_hex => luna_client::luns::find::uuid(&number.to_be_bytes()),
-        _ => id.to_owned(),
-    }
+    uuid::Uuid::try_parse(id).map_or_else(|_| id.to_owned(), |uuid| uuid.to_string())
 }
 
 /// The report as text.
@@ -359,11 +355,11 @@ fn table(r: &Status, replication: &Replication, protection: &Protection, ha: &Ha
         row("locks", format!("{} held, {} mastered, {} waiting", l.held, l.mastered, l.waiting));
     }
     for disk in &r.disks {
-        let size = disk.bytes.map_or(String::new(), |bytes| format!("{}, ", human(bytes)));
+        let size = disk.bytes.map_or_default(|bytes| format!("{}, ", human(bytes)));
         let slow = disk.why_slow.as_ref().filter(|_| disk.state == DiskState::Active).map(|why| format!(", loop path: {why}"));
         let way = if disk.direct { ", FUSE bypass".to_owned() } else { slow.unwrap_or_default() };
         let mode = if disk.bypass_writes { " (--bypass-writes)" } else { "" };
-        let holder = disk.holder.as_ref().map(|holder| format!(" by {holder}")).unwrap_or_default();
+        let holder = disk.holder.as_ref().map_or_default(|holder| format!(" by {holder}"));
         let lock = if disk.locked { format!("locked{holder}, ") } else { String::new() };
         row("attached", format!("{} as {}{mode}, {size}{lock}{}{way}", disk.file, disk.device, disk.state));
     }

@@ -21,9 +21,9 @@ use std::{
 const MAX_ATTEMPTS: u32 = 20;
 /// The delay after the first attempt. It doubles after each further one.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
 /// A mount waits indefinitely for a LUN whose I/O is queued. All attempts together end after this time.
-const TIME_LIMIT: Duration = Duration::from_secs(3600);
+const TIME_LIMIT: Duration = Duration::from_hours(1);
 
 /// The times of the earlier remounts, in milliseconds since boot. The new daemon inherits this variable, and passes it to its `on_evict` program.
 const REMOUNTED_AT: &str = "LUNA_REMOUNTED_AT";

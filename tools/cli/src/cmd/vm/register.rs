@@ -73,7 +73,7 @@ fn sources_from(volume: &Volume, host: &str) -> Result<Vec<PathBuf>> {
             (false, _) => {}
             (true, _) if hosts.running(guest).contains(host) => sources.push(source.clone()),
             (true, None) => sources.push(source.clone()),
-            (true, Some(other)) => luna_client::progress::warn(format!(
+            (true, Some(other)) => luna_client::progress::fall_short(format!(
                 "skipping {}, which {other} has defined too; if it ran last on {host}, register it by its name before you start it",
                 guest.name()
             )),

@@ -238,6 +238,6 @@ fn a_failed_read_does_not_excuse_a_late_repair_from_checking_the_holder() {
     lock.is_late = true;
     simulation.world.lock().unwrap().block(super::REPAIR_HOLDER_BLOCK * BLOCK_U64).fill(0);
     simulation.world.lock().unwrap().unreadable = Some(super::REPAIR_HOLDER_BLOCK);
-    assert!(matches!(lock.beat(), Err(RepairLockError::Lun(_))));
-    assert!(matches!(lock.beat(), Err(RepairLockError::Busy(_))));
+    std::assert_matches!(lock.beat(), Err(RepairLockError::Lun(_)));
+    std::assert_matches!(lock.beat(), Err(RepairLockError::Busy(_)));
 }

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::luns::find;
 use luna_client::progress::{Progress, notice};
+use luna_client::rights;
 use luna_format::inode::{Extent, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, is_dir};
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, CheckError, Ino};
 use luna_fsck::format0::{Format0Error, Node, Volume};
@@ -21,6 +22,7 @@ use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::{AlignedBuf, Disk, LunError, LunSpec};
 use rustix::fs::{AtFlags, CWD, FallocateFlags, FileType, Mode, SeekFrom, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
+use std::os::unix::fs::DirBuilderExt;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ffi::OsStr,
@@ -274,7 +276,7 @@ impl Copier<'_> {
         match i.mode & S_IFMT {
             S_IFDIR => {
                 // `copy_all` sets the directory's attributes after its entries exist.
-                return if exists { Ok(()) } else { Ok(fs::create_dir(to)?) };
+                return if exists { Ok(()) } else { Ok(fs::DirBuilder::new().mode(rights::PRIVATE_DIRECTORY_MODE).create(to)?) };
             }
             S_IFREG if exists => self.update_file(to, &node)?,
             S_IFREG => self.copy_file(to, &node, false)?,
@@ -364,7 +366,7 @@ impl Copier<'_> {
             self.copy_extent(&part.file, &extent, size)?;
         }
         self.set_attributes(part.path(), node)?;
-        part::publish(&part, to, replace).map(drop)
+        part::publish(&part, to, replace, &[]).map(drop)
     }
 
     /// Copies the part of the extent that lies within the file's `size`.
@@ -388,6 +390,9 @@ impl Copier<'_> {
     fn set_attributes(&self, to: &Path, node: &Node) -> Result<()> {
         let i = &node.fields;
         std::os::unix::fs::lchown(to, Some(i.uid), Some(i.gid))?;
+        if i.mode & S_IFMT != S_IFLNK {
+            rights::remove_acl(to)?;
+        }
         for (name, value) in self.volume.attributes(node)? {
             let set = rustix::fs::lsetxattr(to, name.as_slice(), &value, XattrFlags::empty());
             set.with_context(|| format!("cannot set the attribute {}", name.escape_ascii()))?;

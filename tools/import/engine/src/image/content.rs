@@ -1,7 +1,7 @@
 //! Recognizes files that are not disk images by their first bytes, so that none of them is imported as a raw disk.
 
 use super::source::{extension, vmdk_part};
-use luna_descriptors::{ovf, vmdk};
+use luna_descriptors::{ovf, text, vmdk};
 
 /// This much of a file is enough to recognize it, even after a long comment.
 pub(super) const HEAD_BYTES: usize = 16 << 10;
@@ -81,7 +81,7 @@ pub(super) fn name_implies_raw(name: &str) -> bool {
 
 /// Whether `content`, a whole file, is a VMDK or OVF descriptor and nothing else.
 pub(super) fn is_whole_descriptor(content: &[u8]) -> bool {
-    let text = vmdk::without_utf16(content);
+    let text = text::decode(content).text.into_bytes();
     let padding = text.iter().rev().take_while(|byte| **byte == 0).count();
     (vmdk::is_descriptor(content) || ovf::is_descriptor(content)) && padding < HEAD_BYTES && !text[..text.len() - padding].contains(&0)
 }
@@ -106,5 +106,5 @@ pub(super) fn other_by_name(name: &str) -> Option<&'static str> {
 }
 
 pub(super) fn is_text(head: &[u8]) -> bool {
-    !head.is_empty() && vmdk::without_utf16(head).iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace())
+    !head.is_empty() && text::decode(head).text.bytes().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace())
 }

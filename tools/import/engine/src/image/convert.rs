@@ -5,7 +5,7 @@
 use super::{
     super::{
         origin, part,
-        program::{reason, with_parent},
+        program::{reason, start, with_parent},
         target::{require_free_name_for, require_reserve, require_space},
     },
     inspect::{Image, implied_format, recognize},
@@ -15,6 +15,7 @@ use crate::event::{Event, Report};
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::progress::{Progress, warn};
+use luna_client::rights::Rights;
 use luna_client::size::human;
 use luna_client::temporary::Unfinished;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -24,7 +25,6 @@ use std::{
     io::{BufRead, BufReader, Read},
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
-    process::Stdio,
     time::{Duration, Instant},
 };
 
@@ -40,6 +40,8 @@ pub(super) struct NewImage {
     elapsed: Duration,
     /// Whether the source had a format that the import has removed.
     is_converted: bool,
+    /// Those of the files that its content comes from.
+    sources: Vec<Rights>,
 }
 
 impl NewImage {
@@ -50,7 +52,7 @@ impl NewImage {
         require_free_name_for(source, target, force)?;
         let part = part::create(target)?;
         origin::write_or_warn(&part.file, source);
-        Ok(Self { part, target: target.into(), force, bytes: 0, elapsed: Duration::ZERO, is_converted: false })
+        Ok(Self { part, target: target.into(), force, bytes: 0, elapsed: Duration::ZERO, is_converted: false, sources: Vec::new() })
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -66,6 +68,8 @@ impl NewImage {
     pub(super) fn fill(&mut self, name: &str, image: &Image) -> Result<()> {
         let started = Instant::now();
         self.is_converted = !image.is_raw();
+        require_fitting_name(&self.target, image)?;
+        self.sources.extend(image.rights()?);
         require_space(name, image.data_bytes, &self.target)?;
         self.resize(image.bytes)?;
         copy(image, &self.part, &self.target).with_context(|| format!("cannot import {name}"))?;
@@ -78,6 +82,7 @@ impl NewImage {
     pub(super) fn apply(&mut self, name: &str, delta: &Image) -> Result<()> {
         let started = Instant::now();
         let context = || format!("cannot merge {name} with its parent");
+        self.sources.extend(delta.rights()?);
         let ranges = delta.changed_ranges().with_context(context)?;
         let changes = part::create(&self.target)?;
         changes.file.set_len(delta.bytes).with_context(context)?;
@@ -119,7 +124,7 @@ impl NewImage {
         let started = Instant::now();
         let shown = escaped(&self.target);
         let inner_format = self.inner_format().with_context(|| format!("cannot create {shown}"))?;
-        let used = part::publish(&self.part, &self.target, self.force).with_context(|| format!("cannot create {shown}"))?;
+        let used = part::publish(&self.part, &self.target, self.force, &self.sources).with_context(|| format!("cannot create {shown}"))?;
         warn_about_format(&self.target, inner_format);
         report(Event::ImageImported {
             inner_format,
@@ -130,6 +135,17 @@ impl NewImage {
         });
         Ok(())
     }
+}
+
+/// Tools that go by the extension would misread a raw image, and would trust a header that its guest writes.
+fn require_fitting_name(target: &Path, image: &Image) -> Result<()> {
+    let Some(named) = implied_format(target) else { return Ok(()) };
+    ensure!(
+        recognize(&image.first_sector()?).is_some(),
+        "the new image is raw, but its name ends with .{named}; call it {}",
+        escaped(target.with_extension("raw"))
+    );
+    Ok(())
 }
 
 fn warn_about_format(target: &Path, inner_format: Option<&str>) {
@@ -143,9 +159,6 @@ fn warn_about_format(target: &Path, inner_format: Option<&str>) {
             "{} begins with a {inner} header; if the original disk was raw, its guest wrote that header, and you must use it only as raw",
             escaped(target)
         )),
-        (None, Some(named)) => {
-            warn(format!("the new image is raw, although its name ends with .{named}; tools that rely on the extension will misread it"))
-        }
         _ => {}
     }
 }
@@ -158,7 +171,7 @@ fn copy(image: &Image, part: &Unfinished, target: &Path) -> Result<()> {
     let new = format!("json:{}", json!({ "driver": "raw", "file": file }));
     let mut command = with_parent("qemu-img");
     command.args(["convert", "-p", "-n", "--target-is-zero", "-t", "none", "-W", "-O", "raw", &image.name(), &new]);
-    let mut child = command.stdin(part.file.try_clone()?).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut child = start(command.stdin(part.file.try_clone()?))?;
     let bar = Progress::begin("Importing", 10_000);
     let mut out = BufReader::new(child.stdout.take().context("cannot read the output of qemu-img")?);
     let mut word = Vec::new();

@@ -4,6 +4,7 @@ use super::{super::target::on_luna, member::without_gz};
 use crate::event::Report;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
+use luna_client::snapshots::names::dir_of;
 use std::{
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
@@ -29,7 +30,7 @@ impl<'a> Destination<'a> {
             bail!("the directory {} does not exist; create it first", escaped(name));
         }
         let disk = if is_dir { disk.join(image_name(source_name)) } else { disk.into() };
-        let dir = disk.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let dir = dir_of(&disk);
         let name = disk.file_name().with_context(|| format!("{} has no file name", escaped(&disk)))?;
         let default_target = on_luna(dir.canonicalize().with_context(|| format!("cannot write to {}", escaped(dir)))?.join(name))?;
 

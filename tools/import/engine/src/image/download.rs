@@ -5,15 +5,17 @@
 
 use super::super::{
     part,
-    program::{reason, with_parent},
+    program::{reason, start, with_parent},
     target::{require_reserve, space},
     vmdk,
 };
+use super::newer::{OVERRIDE, newer_in};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::progress::{Progress, warn};
 use luna_client::size::human;
 use luna_client::temporary::Unfinished;
 use luna_descriptors::vmdk::{Descriptor, Extent, is_descriptor};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use std::{
     io::{BufRead, BufReader, Read},
     os::unix::ffi::OsStrExt,
@@ -74,11 +76,6 @@ pub(super) fn get(url: &str, disk: &Path) -> Result<(Unfinished, bool)> {
         return Ok((part, false));
     }
     let (flat, wanted) = flat_file(&shown, &head)?;
-    if let Some(newer) = newer(url) {
-        warn(format!(
-            "{newer} exists next to {shown} and may hold data written after a snapshot; make sure that you import the newest file of the disk"
-        ));
-    }
     part.file.set_len(0)?;
     fetch(&sibling(url, Path::new(&flat)), &part, disk)?;
     let found = part.file.metadata()?.len();
@@ -126,9 +123,8 @@ fn with_file_name(url: &str, encoded_name: &str) -> String {
 
 /// The URL of another file in the same directory.
 pub(super) fn sibling(url: &str, name: &Path) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
-    let encode = |byte: &u8| if is_plain(*byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") };
-    with_file_name(url, &name.as_os_str().as_bytes().iter().map(encode).collect::<String>())
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+    with_file_name(url, &percent_encode(name.as_os_str().as_bytes(), ENCODED).to_string())
 }
 
 /// The name and size of the only extent of the descriptor `name`, which must be flat.
@@ -213,11 +209,7 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
         command.args(["--header", &format!("If-Range: {tag}")]);
     }
     command.args(["--", url]);
-    let started = command.stdin(part.file.try_clone()?).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut child = match started {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => bail!(CURL_MISSING),
-        other => other.context("cannot run curl")?,
-    };
+    let mut child = start(command.stdin(part.file.try_clone()?))?;
     let reply = read_header(&mut child.stdout.take().context("cannot read the output of curl")?)?;
     let end = |child: &mut std::process::Child| {
         let _ = child.kill();
@@ -296,22 +288,25 @@ fn read_header(header: &mut dyn Read) -> Result<Reply> {
     Ok(reply)
 }
 
+/// Fails if the server has a snapshot delta of the VMDK at `url`.
+pub(super) fn require_newest(url: &str) -> Result<()> {
+    let Some(newer) = newer(url) else { return Ok(()) };
+    bail!(
+        "{newer} exists next to {}, and holds the data that was written after a snapshot; delete the snapshots in VMware first, or download \
+         all files of the disk and import the one that the .vmx file names. {OVERRIDE}",
+        public(url)
+    )
+}
+
 /// Looks for a snapshot delta of this disk in the same directory on the server. ESXi and many web servers provide a directory listing.
 fn newer(url: &str) -> Option<String> {
     let (path, query) = url.split_once('?').map_or((url, String::new()), |(path, query)| (path, format!("?{query}")));
     let (dir, name) = path.rsplit_once('/')?;
+    let name = name.trim_suffix(".gz").replace("-flat.vmdk", ".vmdk");
+    name.strip_suffix(".vmdk")?;
     let listed =
         with_parent("curl").args(OPTIONS).args(["--max-time", "30", "--", &format!("{dir}{query}")]).stdin(Stdio::null()).output().ok()?;
-    newer_in(&String::from_utf8_lossy(&listed.stdout), name)
-}
-
-/// Finds `web-000001.vmdk` for `web.vmdk` in a list of files.
-fn newer_in(list: &str, name: &str) -> Option<String> {
-    let stem = format!("{}-", name.strip_suffix(".vmdk")?);
-    list.match_indices(&stem).find_map(|(at, _)| {
-        let (number, extension) = list[at + stem.len()..].split_at_checked(6)?;
-        (number.bytes().all(|b| b.is_ascii_digit()) && extension.starts_with(".vmdk")).then(|| format!("{stem}{number}.vmdk"))
-    })
+    newer_in(&String::from_utf8_lossy(&listed.stdout), &name)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use encoding_rs::Encoding;
 use luna_client::escape::escaped;
 use luna_client::images::{VmdkName, vmdk_names};
 use luna_client::temporary::Scratch;
-use luna_descriptors::vmdk;
+use luna_descriptors::text;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::{OsStr, OsString},
@@ -72,12 +72,6 @@ pub(super) fn possible_names(name: &[u8]) -> BTreeSet<String> {
 /// Whether `name` from a descriptor matches `file` in any of the encodings.
 pub(super) fn can_mean(name: &[u8], file: &str) -> bool {
     possible_names(name).contains(&file.to_lowercase())
-}
-
-/// The encoding that a descriptor declares.
-fn declared(text: &[u8]) -> Option<&'static Encoding> {
-    let text = String::from_utf8_lossy(text);
-    Encoding::for_label(text.split("encoding=\"").nth(1)?.split('"').next()?.as_bytes())
 }
 
 /// The directory of the VMDK.
@@ -181,7 +175,9 @@ impl Copies {
             new.extend_from_slice(link.file_name().unwrap_or_default().as_bytes());
         }
         new.extend_from_slice(&text[done..]);
-        std::fs::write(to, new)?;
+        // The names of the links are in UTF-8, whatever the original declares.
+        let lines = new.split_inclusive(|byte| *byte == b'\n').filter(|line| !text::is_declaration(line));
+        std::fs::write(to, Vec::from_iter(lines).concat())?;
         Ok(true)
     }
 }
@@ -198,7 +194,7 @@ struct Descriptor {
 /// Strips trailing whitespace from all lines. Returns `None` if there is none.
 fn tidy(text: &[u8]) -> Option<Vec<u8>> {
     let is_untidy = |line: &[u8]| line.contains(&b'\r') || line.ends_with(b" ") || line.ends_with(b"\t");
-    let lines: Vec<&[u8]> = text.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line)).collect();
+    let lines: Vec<&[u8]> = text.split(|byte| *byte == b'\n').map(|line| line.trim_suffix(b"\r")).collect();
     let one = |line: &&[u8]| line.split(|byte| *byte == b'\r').map(<[u8]>::trim_ascii_end).collect::<Vec<_>>().join(&b'\n');
     lines.iter().copied().any(is_untidy).then(|| lines.iter().map(one).collect::<Vec<_>>().join(&b'\n'))
 }
@@ -211,8 +207,9 @@ fn read_descriptor(file: &Path) -> Result<Option<Descriptor>> {
         .with_context(|| format!("cannot read {}", file.display()))?;
     // A rewritten descriptor would hide damage, such as an excessive size.
     judge(&escaped(file), &bytes)?;
-    let marked = Some(vmdk::without_utf16(&bytes).into_owned()).filter(|text| *text != bytes);
-    let encoding = if marked.is_some() { Some(encoding_rs::UTF_8) } else { declared(&bytes) };
+    let decoded = text::decode(&bytes);
+    let marked = Encoding::for_bom(&bytes).map(|_| decoded.text.into_bytes());
+    let encoding = if marked.is_some() { Some(encoding_rs::UTF_8) } else { decoded.encoding };
     let text = marked.as_deref().unwrap_or(&bytes);
     if !may_be_descriptor(text) {
         return Ok(None);
@@ -256,7 +253,7 @@ pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
         names: source.names.clone(),
         allowed: source.allowed.iter().chain(copies.real.values()).cloned().collect(),
         has_declared_parent: source.has_declared_parent,
-        has_declared_child: source.has_declared_child,
+        accepts_newer_files: source.accepts_newer_files,
         ..Source::file(&source.name, &to)?
     };
     Ok(Some(Respelled { source, copies }))
@@ -265,6 +262,7 @@ pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use luna_descriptors::vmdk;
     use std::fs;
 
     /// A VMDK in a directory with these files. Its text is in this encoding.
@@ -284,6 +282,7 @@ mod tests {
     fn found(source: &Source) -> Result<Option<Vec<Vec<u8>>>> {
         let Some(respelled) = respell(source)? else { return Ok(None) };
         let text = fs::read_to_string(&respelled.source.file)?;
+        judge("the copy", text.as_bytes())?;
         let extents = vmdk::extents(&text).into_iter().filter_map(|extent| extent.file);
         let real = |name: String| respelled.source.file.with_file_name(name).canonicalize();
         Ok(Some(extents.map(|name| Ok(real(name)?.file_name().unwrap_or_default().as_bytes().to_owned())).collect::<Result<_>>()?))
@@ -368,7 +367,7 @@ mod tests {
         fs::write(source.file.with_file_name("Büro.vmdk"), encoding_rs::WINDOWS_1252.encode(parent).0).expect("a file");
         let respelled = respell(&source).expect("readable").expect("other names");
         let copy = fs::read_to_string(&respelled.source.file).expect("a text");
-        let name = copy.split('"').nth(3).expect("a parent");
+        let name = copy.split('"').nth(1).expect("a parent");
         let parent = respelled.source.file.with_file_name(name);
         assert_eq!(respelled.real(&parent.display().to_string()), source.file.with_file_name("Büro.vmdk"));
         let part = vmdk::extents(&fs::read_to_string(&parent).expect("a text"))[0].file.clone().expect("a part");

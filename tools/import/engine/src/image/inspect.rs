@@ -10,7 +10,7 @@ use super::{
     },
     content,
     file_names::{self, Respelled},
-    neighbors,
+    neighbors, newer,
     references::{self, Parent},
     source::{Source, extension, name_implies, vmdk_part},
 };
@@ -18,6 +18,8 @@ use crate::vmfs::disk_files;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::progress::warn;
+use luna_client::rights::Rights;
+use luna_client::temporary::Scratch;
 use luna_descriptors::vmdk::{Descriptor, FIRST_LINE, MAX_BYTES, is_descriptor};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -66,6 +68,8 @@ pub(super) struct Image {
     pub(super) extent_files: BTreeSet<PathBuf>,
     /// The canonical paths of the parents that the image itself names, and of their extents.
     pub(super) parent_files: BTreeSet<PathBuf>,
+    /// The file that contains it.
+    file: PathBuf,
     /// The descriptor of a VMDK.
     descriptor: Option<Descriptor>,
     /// Whether QEMU has not closed the image, so that its reference counts may be out of date.
@@ -84,9 +88,10 @@ pub(super) struct Range {
 }
 
 impl Image {
-    fn new(node: Value, descriptor: Option<Descriptor>) -> Self {
+    fn new(source: &Source, descriptor: Option<Descriptor>) -> Self {
         Self {
-            node,
+            file: source.file.clone(),
+            node: json!({ "file": source.node }),
             bytes: 0,
             data_bytes: 0,
             extent_files: BTreeSet::new(),
@@ -99,6 +104,21 @@ impl Image {
 
     pub(super) fn is_raw(&self) -> bool {
         self.node["driver"] == "raw"
+    }
+
+    /// Those of all files that hold its data.
+    pub(super) fn rights(&self) -> std::io::Result<Vec<Rights>> {
+        [&self.file].into_iter().chain(&self.extent_files).chain(&self.parent_files).map(|file| Rights::of(file)).collect()
+    }
+
+    /// The start of the disk as its guest sees it.
+    pub(super) fn first_sector(&self) -> Result<Vec<u8>> {
+        let scratch = Scratch::create()?;
+        let path = scratch.path().join("sector");
+        let output =
+            qemu_img(&["dd", "-O", "raw", "bs=512", "count=1", &format!("if={}", self.name()), &format!("of={}", path.display())])?;
+        ensure!(output.status.success(), "{}", reason(&String::from_utf8_lossy(&output.stderr)));
+        Ok(std::fs::read(path)?)
     }
 
     /// The ranges that a delta has changed. Its parent supplies the rest.
@@ -134,7 +154,7 @@ impl Image {
         left.min(self.bytes / 100)
     }
 
-    /// Inspects the image and its backing files. Warns if it is part of a chain of snapshots.
+    /// Inspects the image and its backing files. Refuses one on which a newer file is based.
     pub(super) fn inspect(source: &Source, format: Option<&str>) -> Result<Self> {
         let name = &source.name;
         let format = if require_whole_disk(source)? { format.or(Some("raw")) } else { format };
@@ -163,17 +183,16 @@ impl Image {
         // `qemu-img check` opens the parents, so it runs only after all of them have been examined.
         parents.iter().rev().try_for_each(|(source, image)| image.check(&source.name))?;
         me.check(name)?;
+        if !(source.is_untrusted || source.is_device || source.accepts_newer_files) {
+            newer::require_none(name, &source.file)?;
+        }
         if let Some(parent) = merged.map(escaped) {
             warn(format!(
                 "{name} is part of a chain of snapshots and is merged with {parent}; make sure that it is the newest file of the disk"
             ));
         }
-        if let Some(newer) = references::newer(source).filter(|_| !source.has_declared_child).map(escaped) {
-            warn(format!(
-                "{newer} is based on {name} and holds data written after a snapshot; make sure that you import the newest file of the disk"
-            ));
-        }
         me.data_bytes = me.measure(&info)?;
+        me.file.clone_from(&source.file);
         me._respelled = respelled;
         Ok(me)
     }
@@ -199,7 +218,7 @@ impl Image {
                 &named,
             )?;
         }
-        let mut me = Self::new(json!({ "file": source.node }), descriptor);
+        let mut me = Self::new(source, descriptor);
         if source.has_declared_parent {
             ensure!(
                 driver == Some("vmdk") || matches!(recognize(&head), Some("vmdk" | "qcow2")),
@@ -378,7 +397,7 @@ fn require_raw(source: &Source) -> Result<()> {
     let has_partition_table = content::has_boot_signature(&head);
     if let Some(what) = source.names.iter().find_map(|name| content::other_by_name(name)).filter(|_| !has_partition_table) {
         let disks = neighbors::listed(&disk_files(&source.head(neighbors::MAX_VMX_BYTES)?));
-        bail!("{shown} is not a disk image: {what}{}", disks.map(|disks| format!(": {disks}")).unwrap_or_default());
+        bail!("{shown} is not a disk image: {what}{}", disks.map_or_default(|disks| format!(": {disks}")));
     }
     for name in &source.names {
         let extension = extension(name);
@@ -498,7 +517,7 @@ mod tests {
             (&["web.raw.gz"], 1024, "compressed"),
             (&["web.raw"], 1000, "whole sectors"),
         ] {
-            let refusal = require_raw(&source(names, len)).err().map(|e| e.to_string()).unwrap_or_default();
+            let refusal = require_raw(&source(names, len)).err().map_or_default(|e| e.to_string());
             assert!(refusal.contains(wanted) && refusal.is_empty() == wanted.is_empty(), "{names:?}: {refusal}");
         }
     }
@@ -522,7 +541,8 @@ mod tests {
     /// A guest controls the first bytes of its block device.
     #[test]
     fn a_device_is_raw_and_never_guessed() {
-        let path = std::env::temp_dir().join(format!("luna-device-{}", std::process::id()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("file");
         for (head, wanted) in
             [(&b"\xeb\x63\x90"[..], Ok(Some("raw"))), (b"QFI\xfb", Err(())), (b"# Disk DescriptorFile", Err(())), (VHD, Err(()))]
         {
@@ -533,22 +553,21 @@ mod tests {
             assert_eq!(driver(&device, None).map_err(drop), wanted, "{head:?}");
             assert_eq!(driver(&device, Some("qcow2")).map_err(drop), Ok(Some("qcow2")));
         }
-        std::fs::remove_file(&path).expect("removes the file");
     }
 
     #[test]
     fn a_disk_that_its_guest_has_encrypted_is_raw() {
-        let path = std::env::temp_dir().join(format!("luna-luks-{}", std::process::id()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("file");
         std::fs::write(&path, [LUKS, &[0, 1], &[7; 1016]].concat()).expect("a file");
         let disk = Source::file("data.raw", &path).expect("a source");
         assert_eq!(driver(&disk, None).expect("a driver"), Some("raw"));
         assert_eq!(driver(&disk, Some("luks")).expect("a driver"), Some("luks"));
-        std::fs::remove_file(&path).expect("removes the file");
     }
 
     #[test]
     fn a_thin_disk_may_be_larger_than_the_volume() {
-        let image = |data_bytes| Image { bytes: 10_000, data_bytes, ..Image::new(Value::Null, None) };
+        let image = |data_bytes| Image { bytes: 10_000, data_bytes, ..Image::new(&source(&["a"], 0), None) };
         assert_eq!([0, 20, 60, 100].map(|written| image(60).before_report(written)), [60, 40, 0, 0]);
         assert_eq!(image(5_000).before_report(0), 100);
         assert_eq!(image(0).before_report(9_000), 100);

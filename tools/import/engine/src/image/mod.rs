@@ -13,6 +13,7 @@ mod gzip;
 mod inspect;
 mod member;
 mod neighbors;
+mod newer;
 mod package;
 mod references;
 mod source;
@@ -64,6 +65,7 @@ fn import_path(options: &ImageOptions, disk: &Path, report: Report<'_>) -> Resul
     let path = if given.is_dir() { package::descriptor_in(given)? } else { given.into() };
     let name = Path::new(path.file_name().with_context(|| format!("{} has no file name", options.source))?);
     let destination = Destination::new(disk, name, report)?;
+    luna_client::images::lost_writes::require_none(&path)?;
     let member = Member::local(name, &path)?;
     let origin = escaped(&member.file);
     // The content of a block device is under the control of a guest, and opening a FIFO would block forever.
@@ -80,6 +82,10 @@ fn import_path(options: &ImageOptions, disk: &Path, report: Report<'_>) -> Resul
     {
         return package::import(&package, options, &destination);
     }
+    // Once it is unpacked, the file has no neighbors.
+    if has_extension(&member.file, "gz") && !options.ignores_overlays {
+        newer::require_none(&member.shown, &without_gz(&member.file))?;
+    }
     import_file(options, &member, &Place::Local(&paths), &origin, &destination)
 }
 
@@ -94,6 +100,9 @@ fn import_url(options: &ImageOptions, disk: &Path, report: Report<'_>) -> Result
         require_free_name_for(&origin, target, options.force)?;
     } else if !destination.is_dir && !options.force {
         ensure!(target.symlink_metadata().is_err(), name_taken(&[target]));
+    }
+    if !options.ignores_overlays {
+        download::require_newest(url)?;
     }
     part::remove_old(target)?;
     let (part, is_flat) = download::get(url, target)?;
@@ -170,7 +179,7 @@ fn import_image(options: &ImageOptions, member: &Member, format: Option<&str>, o
     ensure!(options.only.is_empty(), "--only selects a disk of an OVA or OVF; {} is not one", member.shown);
     let target = &destination.default_target;
     require_free_name_for(origin, target, options.force)?;
-    let source = Source::of_member(member, &options.allow)?;
+    let source = Source { accepts_newer_files: options.ignores_overlays, ..Source::of_member(member, &options.allow)? };
     let image = Image::inspect(&source, format)?;
     package::verify_files(image.extent_files.iter().chain(&image.parent_files), options)?;
     let mut new = NewImage::create(target, origin, options.force)?;

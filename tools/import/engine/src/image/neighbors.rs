@@ -15,7 +15,7 @@ use std::{
 
 /// Hyper-V exports a VM to `NAME/Virtual Hard Disks`.
 const MAX_LEVELS_DOWN: usize = 2;
-const MAX_ENTRIES: usize = 10_000;
+pub(super) const MAX_ENTRIES: usize = 10_000;
 const MAX_LISTED_FILES: usize = 16;
 pub(super) const MAX_VMX_BYTES: usize = 1 << 20;
 const IMPORTABLE: [&str; 10] = ["ova", "ovf", "vmdk", "vhd", "vhdx", "vdi", "qcow2", "hds", "img", "raw"];
@@ -34,10 +34,15 @@ fn is_importable(path: &Path) -> bool {
     !is_extent && IMPORTABLE.iter().any(|extension| has_extension(&without_gz(path), extension))
 }
 
-fn disks_of_vmx(vmx: &Path) -> Vec<PathBuf> {
+/// One that cannot be read is empty.
+pub(super) fn read_vmx(vmx: &Path) -> Vec<u8> {
     let mut text = Vec::new();
     let read = File::open(vmx).and_then(|file| file.take(MAX_VMX_BYTES as u64).read_to_end(&mut text));
-    read.map(|_| disk_files(&text)).unwrap_or_default().iter().map(|disk| vmx.with_file_name(disk)).collect()
+    read.map_or_default(|_| text)
+}
+
+fn disks_of_vmx(vmx: &Path) -> Vec<PathBuf> {
+    disk_files(&read_vmx(vmx)).iter().map(|disk| vmx.with_file_name(disk)).collect()
 }
 
 /// The images and packages in a directory and just below it.

@@ -121,7 +121,11 @@ fn parent_of(info: &Value) -> &Value {
 
 /// The backing file of the image, if it has one. Fails if that file is missing.
 pub(super) fn parent(name: &str, info: &Value) -> Result<Option<Parent>> {
-    let merge = "delete the snapshots in VMware first ('Delete All'), or copy the whole directory";
+    let merge = if info["format"] == "vmdk" {
+        "delete the snapshots in VMware first ('Delete All'), or copy the whole directory"
+    } else {
+        "copy the parent too, and if it has moved, record its new path with 'qemu-img rebase -u'"
+    };
     let Some(parent) = parent_of(info).as_str() else {
         let id = info["format-specific"]["data"]["parent-cid"].as_u64().unwrap_or(NO_PARENT);
         ensure!(id == NO_PARENT, "{name} contains only the changes since a snapshot, and does not name its parent; {merge}");
@@ -170,17 +174,16 @@ pub(super) fn owner(file: &Path) -> Option<Owner> {
     usual.clone().into_iter().chain(others).filter_map(read).find(lists_file).or_else(|| read(usual?).filter(is_orphan))
 }
 
-/// Finds a snapshot delta that is based on the image, and therefore holds newer data.
-pub(super) fn newer(source: &Source) -> Option<PathBuf> {
-    if source.is_untrusted || source.is_device {
-        return None;
-    }
-    let dir = source.file.parent()?;
-    let head = source.head(HEAD_BYTES).ok()?;
+/// Finds a snapshot delta that is based on the image `file`, and therefore holds newer data.
+pub(super) fn newer(file: &Path) -> Option<PathBuf> {
+    let dir = file.parent()?;
+    let mut head = vec![0; HEAD_BYTES];
+    let len = File::open(file).and_then(|image| image.read_at(&mut head, 0)).unwrap_or(0);
+    head.truncate(len);
     // VirtualBox keeps its deltas in a subdirectory.
     let dirs = [dir.to_owned(), dir.join("Snapshots")].into_iter().filter_map(|dir| dir.read_dir().ok());
     let mut files = dirs.flat_map(|files| files.flatten().take(MAX_FILES)).map(|entry| entry.path());
-    files.find(|path| *path != source.file && path.is_file() && (is_made_from(path, &source.file) || is_child(path, &head)))
+    files.find(|path| path != file && path.is_file() && (is_made_from(path, file) || is_child(path, &head)))
 }
 
 fn is_made_from(child: &Path, file: &Path) -> bool {
@@ -190,7 +193,7 @@ fn is_made_from(child: &Path, file: &Path) -> bool {
     let child_name = name(child);
     let stem = own.rsplit_once('.').map_or(&*own, |(stem, _)| stem);
     if child_name.ends_with(".avhdx") || child_name.ends_with(".avhd") {
-        return child_name.strip_prefix(stem).is_some_and(|rest| rest.starts_with('_'));
+        return child_name.strip_prefix(stem).and_then(|rest| rest.strip_prefix('_')).is_some_and(|guid| !guid.contains('_'));
     }
     let mut head = vec![0; HEAD_BYTES];
     let Ok(len) = File::open(child).and_then(|f| f.read_at(&mut head, 0)) else { return false };
@@ -246,21 +249,21 @@ mod tests {
     use std::fs;
 
     /// An image in a directory of its own, and files elsewhere.
-    fn scene(name: &str) -> (PathBuf, Source) {
-        let dir = std::env::temp_dir().join(format!("luna-others-{name}-{}", std::process::id()));
-        fs::create_dir_all(dir.join("vm")).expect("a directory");
-        let dir = dir.canonicalize().expect("a path");
+    fn scene() -> (tempfile::TempDir, PathBuf, Source) {
+        let temporary = tempfile::tempdir().expect("a directory");
+        let dir = temporary.path().canonicalize().expect("a path");
+        fs::create_dir(dir.join("vm")).expect("a directory");
         for file in ["vm/web.vmdk", "vm/base.vmdk", "secret"] {
             fs::write(dir.join(file), "x").expect("a file");
         }
         let file = dir.join("vm/web.vmdk");
         let source = Source::file(&file.display().to_string(), &file).expect("a source");
-        (dir, source)
+        (temporary, dir, source)
     }
 
     #[test]
     fn other_files_are_read_only_beside_the_image_or_if_allowed() {
-        let (dir, mut source) = scene("allowed");
+        let (_temporary, dir, mut source) = scene();
         let sibling = dir.join("vm/base.vmdk").display().to_string();
         let secret = dir.join("secret").display().to_string();
         let of = |format: &str, data: Value| json!({ "format": format, "format-specific": { "data": data } });
@@ -281,7 +284,7 @@ mod tests {
             (backing("fat:/etc"), true, "--allow"),
             (backing("json:{\"driver\":\"file\"}"), true, "--allow"),
         ] {
-            let refusal = require_allowed(&source, expected, &info).err().map(|e| e.to_string()).unwrap_or_default();
+            let refusal = require_allowed(&source, expected, &info).err().map_or_default(|e| e.to_string());
             assert!(refusal.contains(wanted) && refusal.is_empty() == wanted.is_empty(), "{info}: {refusal}");
         }
         for allowed in [&dir, &dir.join("secret")] {
@@ -291,13 +294,12 @@ mod tests {
         }
         source.is_untrusted = true;
         assert!(require_allowed(&source, true, &extent(&sibling)).is_err(), "a foreign image");
-        fs::remove_dir_all(&dir).expect("removes the directory");
     }
 
     /// VirtualBox has its snapshots in a directory, and names them by identifiers.
     #[test]
     fn a_snapshot_of_virtualbox_is_found() {
-        let (dir, source) = scene("virtualbox");
+        let (_temporary, dir, source) = scene();
         let vdi = |at: usize, id: u8| {
             let mut head = vec![0; 512];
             head[64..68].copy_from_slice(b"\x7f\x10\xda\xbe");
@@ -316,9 +318,8 @@ mod tests {
         ] {
             fs::write(&source.file, &own).and_then(|()| fs::write(&child, &other)).expect("files");
             let source = Source::file("DISK", &source.file).expect("a source");
-            assert_eq!(newer(&source), is_newer.then(|| child.clone()));
+            assert_eq!(newer(&source.file), is_newer.then(|| child.clone()));
         }
-        fs::remove_dir_all(&dir).expect("removes the directory");
     }
 
     /// Opening a FIFO would block forever.
@@ -337,8 +338,8 @@ mod tests {
 
     #[test]
     fn a_file_with_newer_data_is_found() {
-        let (dir, source) = scene("newer");
-        assert_eq!(newer(&source), None);
+        let (_temporary, dir, source) = scene();
+        assert_eq!(newer(&source.file), None);
         let qcow2 = |parent: &str| {
             [&b"QFI\xfb\0\0\0\x03"[..], &24u64.to_be_bytes()[..], &(parent.len() as u32).to_be_bytes(), &[0; 4], parent.as_bytes()].concat()
         };
@@ -357,9 +358,8 @@ mod tests {
         ] {
             let path = dir.join("vm").join(name);
             fs::write(&path, &content).expect("a file");
-            assert_eq!(newer(&source), is_newer.then(|| path.clone()), "{name}: {}", String::from_utf8_lossy(&content));
+            assert_eq!(newer(&source.file), is_newer.then(|| path.clone()), "{name}: {}", String::from_utf8_lossy(&content));
             fs::remove_file(&path).expect("removes the file");
         }
-        fs::remove_dir_all(&dir).expect("removes the directory");
     }
 }

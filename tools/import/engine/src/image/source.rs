@@ -38,8 +38,8 @@ pub(super) struct Source {
     pub(super) len: u64,
     /// An OVF descriptor supplies the parent, so the one that the image names is not opened.
     pub(super) has_declared_parent: bool,
-    /// An OVF descriptor defines a disk on top of this one, so a newer file is no surprise.
-    pub(super) has_declared_child: bool,
+    /// A newer file is no surprise: an OVF descriptor defines a disk on top of this one, or the user has asked for the older data.
+    pub(super) accepts_newer_files: bool,
     /// The links through which `node` reaches a path that is not UTF-8.
     pub(super) _links: Option<Rc<Scratch>>,
 }
@@ -65,7 +65,7 @@ impl Source {
             offset: 0,
             len: meta.len(),
             has_declared_parent: false,
-            has_declared_child: false,
+            accepts_newer_files: false,
             _links: links.map(Rc::new),
         })
     }

@@ -22,6 +22,7 @@ use crate::event::Event;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::paste;
 use luna_client::progress::Progress;
+use luna_client::rights::{PRIVATE_MODE, Rights};
 use luna_client::temporary::Unfinished;
 use luna_lun::AlignedBuf;
 use luna_vmfs::{Location, Lun};
@@ -83,7 +84,8 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     let is_free = OutputFiles::new(job, &vm, &disks)?.has_same_names(&files);
     ensure!(is_free, "another VM has taken a name that was chosen for {}, so the copy was removed; import it again", vm.name);
     for ((part, image), (_, disk)) in parts.iter().zip(&files.images).zip(&disks) {
-        let used = part::publish(part, &image.raw, job.options.force).with_context(|| format!("cannot import {}", vm.name))?;
+        let used = part::publish(part, &image.raw, job.options.force, &[Rights::of_caller(PRIVATE_MODE)])
+            .with_context(|| format!("cannot import {}", vm.name))?;
         (job.report)(Event::DiskCopied { path: &image.raw, bytes: disk.bytes, allocated_bytes: used });
     }
     (job.report)(Event::VmCopied { vm: &vm.name, elapsed: started.elapsed() });

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a [`Disk`] was read while no ESXi host had it open, and its [`Stamp`] changes whenever a host writes to it.
 
-use super::{old_lun::OldDatastore, settings::Settings, text::printable};
+use super::{old_lun::OldDatastore, text::printable};
+use luna_descriptors::text;
 use luna_descriptors::vmdk::{self, Descriptor};
 use luna_vmfs::{Error, Extent, File, Kind};
 use serde::{Deserialize, Serialize};
@@ -109,8 +110,8 @@ impl Disk {
             if file.lock.is_held { Err(Obstacle::InUse(short())) } else { Ok((&stores[index], parts.join("/"), file)) }
         };
         let (store, path, descriptor) = open(dir, name)?;
-        let text = Settings::parse(&store.read(&descriptor).map_err(failed)?);
-        let parsed = Descriptor::parse(text.text.as_bytes());
+        let bytes = store.read(&descriptor).map_err(failed)?;
+        let parsed = Descriptor::parse(&bytes);
         let declared = &parsed.extents;
         let own = (store, path.rsplit_once('/').map_or("", |(dir, _)| dir));
         let [vmdk::Extent { file: Some(data_name), .. }] = &declared[..] else {
@@ -139,7 +140,7 @@ impl Disk {
         if reread.lock != data.lock {
             return Err(Obstacle::InUse(short()));
         }
-        let content = hash(data_store.uuid(), &text.text, &data, &extents);
+        let content = hash(data_store.uuid(), &text::decode(&bytes).text, &data, &extents);
         let stamp = Stamp { content, lock: data.lock.version, modified: data.modified.max(descriptor.modified) };
         Ok(Self { path: format!("/vmfs/volumes/{}/{path}", store.uuid()), bytes: data.bytes, extents, stamp })
     }

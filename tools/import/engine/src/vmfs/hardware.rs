@@ -1,6 +1,8 @@
 //! The virtual hardware in a `.vmx` file. The guest has drivers for it, so the new VM gets the same devices wherever QEMU emulates them.
 
 use super::settings::Settings;
+use luna_descriptors::vmdk::Descriptor;
+use uuid::Uuid;
 
 /// The bus types, in the boot order of VMware's firmware.
 const BUSES: [&str; 4] = ["ide", "scsi", "sata", "nvme"];
@@ -98,9 +100,8 @@ pub(super) fn shows_disk_uuids(vmx: &Settings) -> bool {
 }
 
 /// The serial number that VMware derives from the UUID in a disk's descriptor.
-pub(super) fn serial(descriptor: &Settings) -> Option<String> {
-    let digits = descriptor.get("ddb.uuid")?.replace([' ', '-'], "").to_ascii_lowercase();
-    (digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(digits)
+pub(super) fn serial(descriptor: &Descriptor) -> Option<String> {
+    Uuid::try_parse(&descriptor.uuid()?.replace([' ', '-'], "")).ok().map(|uuid| uuid.simple().to_string())
 }
 
 /// A virtual network adapter.
@@ -181,13 +182,9 @@ fn nic(vmx: &Settings, name: &str, network: Option<&String>) -> Nic {
 
 /// `uuid.bios` holds the raw bytes of the SMBIOS table. From hardware version 13 on, guests read its first three fields as little-endian.
 pub(super) fn uuid(vmx: &Settings) -> Option<String> {
-    let bytes = vmx.get("uuid.bios")?.split([' ', '-']).map(|two| u8::from_str_radix(two, 16).ok()).collect::<Option<Vec<_>>>()?;
-    let mut bytes: [u8; 16] = bytes.try_into().ok()?;
-    let fields = [0..4, 4..6, 6..8, 8..10, 10..16];
-    if vmx.number("virtualhw.version").is_some_and(|version| version >= 13) {
-        fields[..3].iter().for_each(|field| bytes[field.clone()].reverse());
-    }
-    Some(fields.map(|field| bytes[field].iter().map(|byte| format!("{byte:02x}")).collect::<String>()).join("-"))
+    let bytes = hex::decode(vmx.get("uuid.bios")?.replace([' ', '-'], "")).ok()?.try_into().ok()?;
+    let is_little_endian = vmx.number("virtualhw.version").is_some_and(|version| version >= 13);
+    Some(if is_little_endian { Uuid::from_bytes_le(bytes) } else { Uuid::from_bytes(bytes) }.to_string())
 }
 
 #[cfg(test)]

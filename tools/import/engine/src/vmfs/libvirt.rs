@@ -138,7 +138,7 @@ fn nic(nic: &Nic) -> String {
         // A tap device that is not connected to anything.
         None => ("ethernet", "<link state='down'/>".into()),
     };
-    let address = nic.address.as_ref().map(|address| format!("      <mac address='{address}'/>\n")).unwrap_or_default();
+    let address = nic.address.as_ref().map_or_default(|address| format!("      <mac address='{address}'/>\n"));
     format!("    <interface type='{kind}'>\n{address}      {source}\n      <model type='{}'/>\n    </interface>\n", nic.model)
 }
 
@@ -146,7 +146,7 @@ fn nic(nic: &Nic) -> String {
 pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[Slot], sources: &[String]) -> String {
     let Hardware { memory_mib, cpus, cores, .. } = hardware;
     let (kind, cpu) = if has_kvm() { ("kvm", " mode='host-model'") } else { ("qemu", "") };
-    let uuid = hardware.uuid.as_ref().map(|uuid| format!("  <uuid>{uuid}</uuid>\n")).unwrap_or_default();
+    let uuid = hardware.uuid.as_ref().map_or_default(|uuid| format!("  <uuid>{uuid}</uuid>\n"));
     let keys = if hardware.has_secure_boot { "yes" } else { "no" };
     let features = format!("    <firmware>\n      <feature enabled='{keys}' name='enrolled-keys'/>\n    </firmware>\n");
     let (firmware, features) = if hardware.is_uefi { (" firmware='efi'", features.as_str()) } else { ("", "") };

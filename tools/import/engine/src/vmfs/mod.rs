@@ -75,6 +75,14 @@ pub(crate) fn disk_files(vmx: &[u8]) -> Vec<PathBuf> {
     hardware::slots(&settings::Settings::parse(vmx)).into_iter().map(|slot| slot.file.into()).collect()
 }
 
+/// All files that a `.vmx` file names for its devices, unless it says that the device is absent.
+pub(crate) fn device_files(vmx: &[u8]) -> Vec<PathBuf> {
+    let settings = settings::Settings::parse(vmx);
+    let devices = settings.keys().filter_map(|key| key.strip_suffix(".filename"));
+    let present = devices.filter(|device| settings.flag(&format!("{device}.present")) != Some(false));
+    present.filter_map(|device| settings.get(&format!("{device}.filename"))).map(|file| file.replace('\\', "/").into()).collect()
+}
+
 fn directory(dir: &Path) -> Result<PathBuf> {
     ensure!(dir.is_dir(), "{} is not a directory; specify a directory on a Luna mount for the VM's images", dir.display());
     let dir = dir.canonicalize().with_context(|| format!("cannot write to {}", dir.display()))?;

@@ -200,7 +200,7 @@ impl MigratingDisk {
 
     /// Renames the overlay, so that no VM can start from it.
     pub(super) fn retire_overlay(&self) -> Result<()> {
-        // An earlier release does not know the note, and may have left one behind.
+        // An earlier release did not know the note, and may have left one behind.
         remove(&self.confirmation())?;
         rename(&self.overlay(), &self.old_overlay())
     }
@@ -324,5 +324,5 @@ pub(super) fn write_text(path: &Path, text: &str) -> Result<()> {
     super::super::part::remove_old(path)?;
     let part = super::super::part::create(path)?;
     (&part.file).write_all(text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))?;
-    super::super::part::publish(&part, path, true).map(drop).with_context(|| format!("cannot write {}", path.display()))
+    super::super::part::publish(&part, path, true, &[]).map(drop).with_context(|| format!("cannot write {}", path.display()))
 }

@@ -6,6 +6,7 @@ use super::{
 };
 use anyhow::{Context, Result, ensure};
 use luna_client::paste;
+use luna_guests::storage_config;
 use std::path::{Path, PathBuf};
 
 const STORAGE_CONFIG: &str = "/etc/pve/storage.cfg";
@@ -20,17 +21,8 @@ pub(super) fn storage(dir: &Path) -> Result<String> {
 }
 
 fn storage_in(text: &str, dir: &Path) -> Option<String> {
-    let mut name = None;
-    for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
-        match line.trim().split_once(char::is_whitespace) {
-            Some((kind, id)) if kind.ends_with(':') => name = Some(id.trim().to_owned()),
-            Some(("path", path)) if Path::new(path.trim()) == dir || Path::new(path.trim()).canonicalize().is_ok_and(|p| p == dir) => {
-                return name;
-            }
-            _ => {}
-        }
-    }
-    None
+    let is_dir = |path: &str| Path::new(path) == dir || Path::new(path).canonicalize().is_ok_and(|real| real == dir);
+    storage_config::parse(text).iter().find(|section| section.get("path").is_some_and(is_dir)).map(|section| section.id.into())
 }
 
 /// Fails unless `dir` is a storage and no VM or container has this VMID.
@@ -66,7 +58,7 @@ pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware
         let (bus, count) = if slot.controller == Controller::Pvscsi { ("scsi", &mut scsi) } else { ("sata", &mut sata) };
         let key = format!("{bus}{count}");
         let file = file.file_name().unwrap_or_default().to_string_lossy();
-        let identity = slot.short_serial().zip(slot.wwn()).map(|(serial, wwn)| format!(",serial={serial},wwn=0x{wwn}")).unwrap_or_default();
+        let identity = slot.short_serial().zip(slot.wwn()).map_or_default(|(serial, wwn)| format!(",serial={serial},wwn=0x{wwn}"));
         *count += 1;
         lines.push(format!(
             "--{key} {}",
@@ -80,7 +72,7 @@ pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware
     );
     lines.push(format!("--boot {}", paste::word(&format!("order={}", order.join(";")))));
     for (n, nic) in hardware.nics.iter().enumerate() {
-        let address = nic.address.as_ref().map(|address| format!("={address}")).unwrap_or_default();
+        let address = nic.address.as_ref().map_or_default(|address| format!("={address}"));
         let connection = nic.network.as_ref().map_or("bridge=vmbr0,link_down=1".into(), |bridge| format!("bridge={bridge}"));
         lines.push(format!("--net{n} {}", paste::word(&format!("{}{address},{connection}", nic.model))));
     }

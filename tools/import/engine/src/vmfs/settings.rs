@@ -1,30 +1,25 @@
-//! Parses the `key = "value"` lines of a `.vmx` file or a VMDK descriptor. Keys are case-insensitive.
+//! Parses the `key = "value"` lines of a `.vmx` file. Keys are case-insensitive.
 
-use encoding_rs::{Encoding, UTF_8};
+use luna_descriptors::text;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct Settings {
     values: BTreeMap<String, String>,
-    /// The whole text, in UTF-8.
-    pub(super) text: String,
+    /// This does not prevent an import by itself, because it may affect only an annotation.
+    pub(super) encoding_error: Option<text::Error>,
 }
 
 impl Settings {
     pub(super) fn parse(bytes: &[u8]) -> Self {
-        let first = Self::of_text(&UTF_8.decode(bytes).0);
-        let named = first.get(".encoding").or(first.get("encoding")).and_then(|name| Encoding::for_label(name.as_bytes()));
-        named.filter(|encoding| encoding.is_ascii_compatible()).map_or(first, |encoding| Self::of_text(&encoding.decode(bytes).0))
-    }
-
-    fn of_text(text: &str) -> Self {
+        let decoded = text::decode(bytes);
         let setting = |line: &str| {
             let (key, value) = line.split_once('=').filter(|_| !line.trim_start().starts_with('#'))?;
             let value = value.trim();
             let value = value.strip_prefix('"').map_or(value, |rest| rest.split('"').next().unwrap_or_default());
             Some((key.trim().to_ascii_lowercase(), unescape(value)))
         };
-        Self { values: text.lines().filter_map(setting).collect(), text: text.into() }
+        Self { values: decoded.text.lines().filter_map(setting).collect(), encoding_error: decoded.error }
     }
 
     /// Looks up a lowercase `key`. An empty value counts as unset.
@@ -56,7 +51,7 @@ fn unescape(value: &str) -> String {
             None => bytes.extend([b"|", part.as_bytes()].concat()),
         }
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy_owned(bytes)
 }
 
 #[cfg(test)]

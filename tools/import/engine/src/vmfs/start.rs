@@ -197,7 +197,7 @@ fn repeat(job: &Job<'_>, luns: &[OldLun], stores: &[OldDatastore<'_>], found: &m
                 "{what}; {} would read a mix of both states. See \"Start over\" in vmware.md; --force prepares it anyway, so that you can rescue its files",
                 record.name
             ),
-            (change, _) => bail!("{}", change.map(Change::into_text).unwrap_or_default()),
+            (change, _) => bail!("{}", change.map_or_default(Change::into_text)),
         };
         make_device(luns, migrating, &disk)?;
     }

@@ -9,7 +9,9 @@ use super::{
 };
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::progress::warn;
+use luna_descriptors::vmdk::Descriptor;
 use luna_vmfs::{Entry, File, Kind, MAX_DIRECTORY_ENTRIES};
+use percent_encoding::percent_decode_str;
 use std::collections::BTreeSet;
 
 /// VMware puts a VM's directory directly below the root, but administrators and other products add a few levels.
@@ -71,9 +73,7 @@ impl<'a> Inventory<'a> {
                 let file = store.file(entry)?;
                 if self.seen.insert((store.uuid(), file.id.address)) {
                     let settings = Settings::parse(&store.read(&file)?);
-                    let name = settings
-                        .get("displayname")
-                        .map_or(stem.into(), |name| name.replace("%2f", "/").replace("%5c", "\\").replace("%25", "%"));
+                    let name = settings.get("displayname").map_or(stem.into(), |name| percent_decode_str(name).decode_utf8_lossy());
                     self.vms.push(Vm { store, path: path.into(), name: display_name(&name), settings });
                 }
             }
@@ -106,7 +106,7 @@ impl<'a> Inventory<'a> {
             let paths: Vec<_> = matching.iter().map(|vm| luna_client::paste::word(&self.path_of(vm))).collect();
             bail!("several VMs are named {word}; pass one of these to --vm: {}", paths.join(", "));
         }
-        let errors = self.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        let errors = self.errors.first().map_or_default(|error| format!(" ({error})"));
         self.vms
             .into_iter()
             .find(|vm| vm.matches_name(word))
@@ -148,7 +148,7 @@ impl Vm<'_> {
         let uuid = parts.next();
         let store = stores.iter().find(|store| Some(store.uuid()) == uuid).with_context(missing)?;
         let file = super::disk::find(store, &parts.collect::<Vec<_>>())?.with_context(missing)?;
-        Ok(hardware::serial(&Settings::parse(&store.read(&file)?)))
+        Ok(hardware::serial(&Descriptor::parse(&store.read(&file)?)))
     }
 
     /// The usual name of the libvirt domain and of its files.
@@ -168,6 +168,10 @@ impl Vm<'_> {
     /// A reason why none of the VM's disks can be imported, if there is one.
     pub(super) fn obstacle(&self, disks: &[(Slot, Result<Disk, Obstacle>)]) -> Option<String> {
         let any = |wanted: fn(&Obstacle) -> bool| disks.iter().filter_map(|(_, disk)| disk.as_ref().err()).find(|o| wanted(o));
+        let garbled = any(|o| matches!(o, Obstacle::Missing(name) if !name.is_ascii()));
+        if let (Some(error), Some(missing)) = (&self.settings.encoding_error, garbled) {
+            return Some(format!("has a .vmx file in the wrong encoding: {error}, and {missing}; correct its line '.encoding'"));
+        }
         let suspended = || "is suspended; resume it in VMware, and shut it down".to_owned();
         let of_disks = any(|o| matches!(o, Obstacle::InUse(_))).or(any(|o| matches!(o, Obstacle::Snapshots)));
         let no_disk = || disks.is_empty().then(|| "has no disk".into());

@@ -148,7 +148,7 @@ pub(super) fn boot_mount(scene: &Scene) -> Vec<Finding> {
                 (.., false) => format!("UUID={}", volume.id),
                 _ => "LABEL=NAME".into(),
             };
-            let mut options = scene.status().resume.as_ref().map(resume_options).unwrap_or_default();
+            let mut options = scene.status().resume.as_ref().map_or_default(resume_options);
             let discards = !scene.status().discard_is_unsafe && scene.status().discard == Some(true);
             options.extend(discards.then(|| "discard".to_owned()));
             options.extend(BOOT_OPTIONS.map(String::from));
@@ -202,7 +202,7 @@ pub(super) fn drift(scene: &Scene) -> Vec<Finding> {
     }
     let setup = format!("luna setup {} {}", paste::word(&line.device), paste::path(&mount.dir));
     let members = status.members.iter().map(|member| member.name.clone()).collect();
-    let mounted = Mounted { members, luns: status.volume.addresses(), options: Vec::new() };
+    let mounted = Mounted { members, luns: status.volume.luns.clone(), ..Mounted::default() };
     let lun = status.volume.first_lun().to_owned();
     let goal = Goal { source: line.device, lun, dir: mount.dir.clone(), mounted: Some(mounted), ..Goal::default() };
     let report = |gap: Gap| {

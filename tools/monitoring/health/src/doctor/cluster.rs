@@ -34,7 +34,7 @@ const AIO_EVENTS_PER_MOUNT: u64 = 2560;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn dir(scene: &Scene) -> String {
-    scene.mount.as_ref().map(|m| m.dir.display().to_string()).unwrap_or_default()
+    scene.mount.as_ref().map_or_default(|m| m.dir.display().to_string())
 }
 
 /// The problems that `luna status` reports, except those that `network` and `resume` examine in more detail.

@@ -82,7 +82,7 @@ pub(super) fn filter(scene: &Scene) -> Vec<Finding> {
     };
     let why = "LVM can activate or change the volume groups of guests on attached images, so the Proxmox VE plugin attaches none";
     let output = limited::output(Command::new(program).args(["--typeconfig", "full", "devices/global_filter"]), LVMCONFIG_TIMEOUT);
-    let setting = String::from_utf8_lossy(&output.unwrap_or_default()).into_owned();
+    let setting = String::from_utf8_lossy_owned(output.unwrap_or_default());
     let patterns: Option<Vec<Pattern>> = strings(&setting).iter().map(|text| Pattern::parse(text)).collect();
     let Some(patterns) = patterns.filter(|_| setting.contains("global_filter")) else {
         let advice = "run 'lvmconfig --typeconfig full devices/global_filter', and correct /etc/lvm/lvm.conf";

@@ -6,11 +6,11 @@ use super::scene::{Finding, Scene, State, finding};
 use luna_client::{limited, paste};
 use luna_control::state::MemberState;
 use luna_setup::MIGRATION_PORTS;
+use luna_sys::threads::finish_all_within;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::process::Command;
-use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +38,7 @@ fn obstacle(name: &str) -> Option<Finding> {
     let (first, last) = MIGRATION_PORTS.into_inner();
     let is_open = |address: &&SocketAddr| connect(**address, last).err().is_none_or(|error| error.kind() == ErrorKind::ConnectionRefused);
     let Some(address) = addresses.iter().find(is_open) else {
-        let advice = format!("allow the TCP ports {first}-{last} in the firewall of {name}; 'luna setup' does that there");
+        let advice = format!("run 'luna setup' again on {name}, which admits this host to the TCP ports {first}-{last} in its firewall");
         return warning("this host cannot reach its migration ports".into(), advice);
     };
     if can_log_in(name) || LIBVIRT_PORTS.iter().any(|port| connect(*address, *port).is_ok()) {
@@ -58,18 +58,9 @@ pub(super) fn check(scene: &Scene) -> Vec<Finding> {
         return Vec::new();
     }
     let others = status.members.iter().filter(|member| Some(member.slot) != status.slot && member.state == MemberState::Member);
-    let start = |name: String| {
-        let (sender, result) = mpsc::channel();
-        let probed = name.clone();
-        std::thread::spawn(move || sender.send(obstacle(&probed)));
-        (name, result)
-    };
-    let probes = Vec::from_iter(others.filter(|member| !member.silent).map(|member| start(member.name.clone())));
-    let deadline = Instant::now() + TIMEOUT;
-    let await_result = |(name, result): (String, mpsc::Receiver<Option<Finding>>)| {
-        let late =
-            || Some(finding(State::Warn, &name, "it does not respond to ssh in time", WHY, format!("try: ssh {}", paste::word(&name))));
-        result.recv_timeout(deadline.saturating_duration_since(Instant::now())).unwrap_or_else(|_| late())
-    };
-    probes.into_iter().filter_map(await_result).collect()
+    let names = Vec::from_iter(others.filter(|member| !member.silent).map(|member| member.name.clone()));
+    let results = finish_all_within("luna-doctor", TIMEOUT, names.iter().cloned().map(|name| move || obstacle(&name)));
+    let late =
+        |name: &str| finding(State::Warn, name, "it does not respond to ssh in time", WHY, format!("try: ssh {}", paste::word(name)));
+    names.iter().zip(results).filter_map(|(name, result)| result.unwrap_or_else(|| Some(late(name)))).collect()
 }

@@ -31,12 +31,12 @@ use luna_client::{daemon, hidden_files, mounts};
 use luna_label::identity::{Mismatch, Origin};
 use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::{LunSpec, device, inquiry};
+use luna_sys::threads::finish_within;
 pub use scene::{Finding, HeldVolume, State};
 use scene::{Mount, SanDisk, Scene, finding, text};
 use std::{
     path::{Path, PathBuf},
     process::Command,
-    sync::mpsc::channel,
     time::Duration,
 };
 
@@ -101,7 +101,7 @@ pub fn examine(target: Option<&Path>, held_volumes: Vec<HeldVolume>, failing_lin
             all.extend(found.into_iter().map(|finding| Finding { check: "state", ..finding }));
             continue;
         }
-        let luns = mount.status.as_ref().map(|status| status.volume.addresses()).unwrap_or_default();
+        let luns = mount.status.as_ref().map_or_default(|status| status.volume.luns.clone());
         let signatures = signature::read(&luns, LUN_TIMEOUT);
         let mut luns = luns.iter().filter_map(|lun| san_disk(lun, true));
         let first = Scene { root: "/".into(), lun: luns.next(), mount: Some(mount), signatures, ..Scene::default() };
@@ -151,19 +151,14 @@ fn this_host() -> Result<Scene> {
 
 /// Whether the volume on the LUN has format 0. False if the LUN does not reply in time.
 fn has_format_0(lun: LunSpec) -> bool {
-    let (sender, result) = channel();
-    std::thread::spawn(move || {
-        let disk = luna_label::luns::open(&lun).ok()?;
-        sender.send(matches!(read_superblock(&*disk), Err(SuperblockError::Format0 { .. }))).ok()
-    });
-    result.recv_timeout(LUN_TIMEOUT).unwrap_or(false)
+    let read = move || luna_label::luns::open(&lun).map(|disk| read_superblock(&*disk));
+    matches!(finish_within("luna-doctor", LUN_TIMEOUT, read), Ok(Some(Ok(Err(SuperblockError::Format0 { .. })))))
 }
 
 /// Why the LUN is a copy. `None` if it is not, or does not reply in time.
 fn mismatch(lun: LunSpec) -> Option<Mismatch> {
-    let (sender, result) = channel();
-    std::thread::spawn(move || sender.send(luna_label::devices::origin(&lun)));
-    if let Ok(Origin::Copy(mismatch)) = result.recv_timeout(LUN_TIMEOUT) { Some(mismatch) } else { None }
+    let origin = finish_within("luna-doctor", LUN_TIMEOUT, move || luna_label::devices::origin(&lun));
+    if let Ok(Some(Origin::Copy(mismatch))) = origin { Some(mismatch) } else { None }
 }
 
 /// `None`: no other host can write to it, or it is an NBD export. `ask`: also run dmsetup, and ask the LUN.
@@ -173,7 +168,7 @@ fn san_disk(lun: &str, ask: bool) -> Option<SanDisk> {
         return None;
     }
     let dirs = device::sysfs_dirs(&path).map_err(anyhow::Error::from);
-    let name = dirs.as_ref().map(|(dir, _)| text(&dir.join("dm/name"))).unwrap_or_default();
+    let name = dirs.as_ref().map_or_default(|(dir, _)| text(&dir.join("dm/name")));
     let dmsetup =
         |what: &&str| Some(String::from_utf8_lossy(&Command::new("dmsetup").args([*what, &name]).output().ok()?.stdout).into_owned());
     let map = if ask && !name.is_empty() { ["table", "status"].iter().filter_map(dmsetup).collect() } else { String::new() };
@@ -183,9 +178,7 @@ fn san_disk(lun: &str, ask: bool) -> Option<SanDisk> {
 
 /// False if the LUN does not reply in time.
 fn forgets_keys(disk: PathBuf) -> bool {
-    let (sender, result) = channel();
-    std::thread::spawn(move || sender.send(inquiry::forgets_keys(&disk)));
-    result.recv_timeout(LUN_TIMEOUT).unwrap_or(false)
+    matches!(finish_within("luna-doctor", LUN_TIMEOUT, move || inquiry::forgets_keys(&disk)), Ok(Some(true)))
 }
 
 impl Mount {
@@ -193,8 +186,7 @@ impl Mount {
         let status = daemon::status(dir).map(|reply| reply.fields);
         let pid = daemon::daemon(dir).map_or(0, |daemon| daemon.pid());
         let hidden_file = mounts::at(dir).ok().flatten().and_then(|mount| hidden_files::below(&mount));
-        let other_problems =
-            status.as_ref().map(|status| problems_in(&replication::query::of(dir, status), dir, status)).unwrap_or_default();
+        let other_problems = status.as_ref().map_or_default(|status| problems_in(&replication::query::of(dir, status), dir, status));
         Self { dir: dir.into(), status, pid, hidden_file, other_problems }
     }
 }

@@ -51,7 +51,7 @@ fn each_missing_fstab_option_is_named() {
 fn a_host_without_systemd_needs_none_of_its_options() {
     let (root, scene) = scene(&[("etc/fstab", "LABEL=vms ROOT/mnt luna _netdev 0 0")], status());
     assert_eq!(found(&scene).len(), 2);
-    fs::remove_dir_all(root.0.join("run/systemd")).expect("a directory");
+    fs::remove_dir_all(root.path().join("run/systemd")).expect("a directory");
     assert_eq!(found(&scene), []);
 }
 
@@ -60,13 +60,13 @@ fn the_suggested_fstab_line_is_the_documented_one_and_passes() {
     let mut status = status();
     status["volume"] = json!({ "label": "my vms", "lun": "/dev/mapper/mpatha" });
     let (root, mut scene) = scene(&[("etc/fstab", "#LABEL=vms ROOT/mnt luna defaults")], status);
-    scene.mount.as_mut().expect("a mount").dir = root.0.join("my vms");
+    scene.mount.as_mut().expect("a mount").dir = root.path().join("my vms");
     let advice = only_finding(&scene).advice;
     let line = advice.split_once("/etc/fstab: ").expect("a line").1;
     assert!(line.starts_with("LABEL=my\\040vms "), "{line}");
     let manual = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/install.md")).expect("docs/install.md");
     assert!(manual.contains(line.split(' ').nth(3).expect("options")), "{line}");
-    fs::write(root.0.join("etc/fstab"), line).expect("a file");
+    fs::write(root.path().join("etc/fstab"), line).expect("a file");
     assert_eq!(found(&scene), []);
 }
 
@@ -82,7 +82,7 @@ fn an_enabled_unit_replaces_the_fstab_line() {
         let mount = scene.mount.as_mut().expect("a mount");
         mount.dir = "/srv/vm-disks".into();
         assert_eq!(only_finding(&scene).found, format!("the unit {unit} lacks on_evict"));
-        fs::write(root.0.join(drop_in), setting).expect("a file");
+        fs::write(root.path().join(drop_in), setting).expect("a file");
         assert_eq!(found(&scene), [], "{unit}");
     }
 }
@@ -100,7 +100,7 @@ fn only_hosts_that_run_vms_are_told_about_on_evict() {
         let (root, scene) = scene(&[manager, plugin, ("etc/fstab", "")], status);
         assert_eq!(found(&scene), [("boot-mount", State::Warn), ("on-evict", State::Warn)]);
         let advice = super::boot::boot_mount(&scene).remove(0).advice;
-        fs::write(root.0.join("etc/fstab"), advice.split_once("/etc/fstab: ").expect("a line").1).expect("a file");
+        fs::write(root.path().join("etc/fstab"), advice.split_once("/etc/fstab: ").expect("a line").1).expect("a file");
         assert_eq!(only_finding(&scene).found, "the running mount lacks on_evict", "the suggested line is not enough");
     }
 }
@@ -132,7 +132,7 @@ fn a_proxmox_node_needs_the_plugin_its_mounts_and_a_recent_kernel() {
     }
 
     let (root, scene) = node(PROXMOX);
-    fs::remove_file(root.0.join(plugin)).expect("removed");
+    fs::remove_file(root.path().join(plugin)).expect("removed");
     assert_eq!(found(&scene), [("proxmox-plugin", State::Bad)]);
     for (config, expected) in [
         ("dir: local\n\tpath /var/lib/vz\n", &[("proxmox-plugin", State::Warn)][..]),
@@ -140,7 +140,7 @@ fn a_proxmox_node_needs_the_plugin_its_mounts_and_a_recent_kernel() {
         ("dir: vms\n\tpath /srv/vms\n\tis_mountpoint yes\n", &[]),
         ("dir: isos\n\tpath /srv/vms/isos\n\tis_mountpoint /srv/vms\n", &[]),
     ] {
-        fs::write(root.0.join("etc/pve/storage.cfg"), config).expect("a file");
+        fs::write(root.path().join("etc/pve/storage.cfg"), config).expect("a file");
         assert_eq!(found(&scene), expected, "{config}");
     }
 }
@@ -173,7 +173,7 @@ fn the_lvm_filter_must_reject_every_name_of_an_attached_image() {
         // A child writes the program. A file that this process had open for writing could be "busy" in the fork of another test.
         let install =
             r#"printf '#!/bin/sh\nLVM_SYSTEM_DIR=%s/etc/lvm exec /sbin/lvmconfig "$@"\n' "$0" >"$0/sbin/lvmconfig"; chmod +x "$0"/sbin/*"#;
-        assert!(std::process::Command::new("sh").args(["-c", install]).arg(&root.0).status().expect("sh").success());
+        assert!(std::process::Command::new("sh").args(["-c", install]).arg(root.path()).status().expect("sh").success());
         match problem {
             None => assert_eq!(found(&scene), [], "{filter}"),
             Some(problem) => {

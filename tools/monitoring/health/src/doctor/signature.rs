@@ -4,23 +4,18 @@ use super::scene::{Finding, Scene, Signature, State, finding};
 use luna_label::content::head_of_volume;
 use luna_label::head::Head;
 use luna_label::luns;
-use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use luna_sys::threads::finish_all_within;
+use std::time::Duration;
 
 /// Reads the start of each LUN. Leaves out those that hold no volume, or do not reply in time.
 pub(super) fn read(names: &[String], timeout: Duration) -> Vec<Signature> {
-    let (sender, results) = channel();
-    for lun in names.iter().cloned() {
-        let sender = sender.clone();
-        std::thread::spawn(move || {
-            let disk = luns::open(&lun.parse().ok()?).ok()?;
-            let head = head_of_volume(&*disk).ok()??;
-            sender.send(Signature { lun, head }).ok()
-        });
-    }
-    drop(sender);
-    let deadline = Instant::now() + timeout;
-    std::iter::from_fn(|| results.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()).collect()
+    let read = |lun: String| {
+        let disk = luns::open(&lun.parse().ok()?).ok()?;
+        let head = head_of_volume(&*disk).ok()??;
+        Some(Signature { lun, head })
+    };
+    let reads = names.iter().cloned().map(|lun| move || read(lun));
+    finish_all_within("luna-doctor", timeout, reads).into_iter().filter_map(Option::flatten).collect()
 }
 
 pub(super) fn check(scene: &Scene) -> Vec<Finding> {

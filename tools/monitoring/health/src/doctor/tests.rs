@@ -3,16 +3,9 @@
 use super::*;
 use luna_format::cluster::FENCE_WATCHDOG;
 use serde_json::{Value, json};
-use std::path::PathBuf;
 
 /// A directory like `/`, which is removed at the end.
-pub(super) struct Root(pub(super) PathBuf);
-
-impl Drop for Root {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
+pub(super) type Root = tempfile::TempDir;
 
 /// A host with two iSCSI paths to a LUN, as it should be.
 const WELL: &[(&str, &str)] = &[
@@ -56,7 +49,8 @@ pub(super) fn status() -> Value {
 }
 
 pub(super) fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
-    let root = std::env::temp_dir().join(format!("luna-doctor-{}-{:x}", std::process::id(), fastrand::u64(..)));
+    let temporary = tempfile::tempdir().expect("a directory");
+    let root = temporary.path().to_owned();
     for (path, text) in WELL.iter().chain(files) {
         let path = root.join(path);
         std::fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
@@ -83,8 +77,8 @@ pub(super) fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
         other_problems: Vec::new(),
     };
     let given = Some((lun.name.clone(), false));
-    let scene = Scene { root: root.clone(), is_clock_right: Some(true), lun: Some(lun), given, mount: Some(mount), ..Scene::default() };
-    (Root(root), scene)
+    let scene = Scene { root, is_clock_right: Some(true), lun: Some(lun), given, mount: Some(mount), ..Scene::default() };
+    (temporary, scene)
 }
 
 pub(super) const ALL: [Group; 5] = [Group::Host, Group::Lun, Group::Given, Group::Volume, Group::Mount];
@@ -160,7 +154,7 @@ fn nvme_scene(controllers: &[u32], files: &[(&str, &str)]) -> (Root, Scene) {
     let mut status = status();
     status["disks"] = json!([{ "file": "web.raw" }]);
     let (root, mut scene) = scene(&all.iter().map(|(file, text)| (file.as_str(), *text)).collect::<Vec<_>>(), status);
-    let nvme = root.0.join("sys/nvme");
+    let nvme = root.path().join("sys/nvme");
     let link = |to: &str, from: &str| std::os::unix::fs::symlink(nvme.join(to), nvme.join(from)).expect("a link");
     link("subsystem", "subsystem/nvme0n1/device");
     for n in controllers {
@@ -234,7 +228,7 @@ fn a_timeout_for_fuse_requests_is_a_warning() {
 #[test]
 fn missing_devices_lead_to_findings() {
     let (root, mut scene) = scene(&[], status());
-    std::fs::remove_file(root.0.join("dev/fuse")).expect("it was there");
+    std::fs::remove_file(root.path().join("dev/fuse")).expect("it was there");
     scene.is_clock_right = Some(false);
     scene.dead_mounts.push("/old".into());
     assert_eq!(found(&scene), [("fuse", State::Bad), ("clock", State::Warn), ("dead-mounts", State::Bad)]);
@@ -278,10 +272,10 @@ fn replies_of_the_daemon_lead_to_findings() {
     scene.lun.as_mut().expect("a LUN").has_retry_limit = false;
     scene.lun.as_mut().expect("a LUN").map = "0 8 multipath 0 0 1 1".into();
     assert_eq!(found(&scene), [("watchdog", State::Warn), ("attached-disks", State::Warn)]);
-    std::fs::remove_file(root.0.join("dev/watchdog")).expect("it was there");
+    std::fs::remove_file(root.path().join("dev/watchdog")).expect("it was there");
     assert_eq!(found(&scene)[0], ("watchdog", State::Bad));
-    std::fs::write(root.0.join("dev/watchdog"), "").expect("a file");
-    std::fs::write(root.0.join("run/watchdog-mux.sock"), "").expect("a file");
+    std::fs::write(root.path().join("dev/watchdog"), "").expect("a file");
+    std::fs::write(root.path().join("run/watchdog-mux.sock"), "").expect("a file");
     assert_eq!(found(&scene)[0], ("watchdog", State::Bad), "another program uses it");
 }
 

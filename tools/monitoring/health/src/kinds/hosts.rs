@@ -201,6 +201,19 @@ pub(super) const RESTARTING: Explanation = Explanation {
     pages: &["upgrade.md"],
 };
 
+pub(super) const UNSUPPORTED_RELEASE: Explanation = Explanation {
+    title: "A host runs a release that is too old",
+    cause: "A daemon is older than the release before the installed one. An upgrade has skipped a release, or has left out a host.",
+    impact: "VMs run, but these releases have not been tested together. The old host may ignore settings and prune backups by its own rules, \
+             and its `luna fsck` can report false errors while the volume is mounted.",
+    response: "`luna restart` refuses to replace that daemon by this release.",
+    steps: &[
+        "Install the previous release on that host and run `luna restart DIR`, under which VMs keep running. Then upgrade the host again.",
+        "Alternatively, migrate its VMs away, install this release there, and unmount and mount the volume.",
+    ],
+    pages: &["upgrade.md"],
+};
+
 pub(super) const UPGRADE_PENDING: Explanation = Explanation {
     title: "An upgrade awaits a restart",
     cause: "A newer release of Luna is installed, but installing a package leaves the daemons running.",
@@ -212,11 +225,28 @@ pub(super) const UPGRADE_PENDING: Explanation = Explanation {
     pages: &["upgrade.md"],
 };
 
+pub(super) const START_REFUSED: Explanation = Explanation {
+    title: "A mount or a service would not start again",
+    cause: "The installed release refuses a configuration that is still in use: a mount on an NBD server that cannot fence, without another \
+        fencing method, `luna serve` on a network address without `--allow`, or a `luna-send@` unit.",
+    impact: "VMs run normally. After the next reboot, the volume would be missing, or nothing would replicate the VM.",
+    response: "Nothing, because only you know which hosts to trust and which risk to accept. The package prints the same message when it is \
+        upgraded.",
+    steps: &[
+        "For a mount, export the LUN with `luna serve`, or choose another fencing method. `luna tune DIR fence=lease` accepts the risk of \
+         late writes for all hosts.",
+        "For `luna serve`, add `--allow` with the addresses or the network of all hosts.",
+        "For `luna-send@`, stop the unit on all hosts, and run `luna protect DIR --replicate` with the parent of its replica directory. The \
+         replicas continue if that directory is named after the VM, so rename it at both sites if necessary. Then delete the files that the message names.",
+    ],
+    pages: &["fencing.md", "upgrade.md"],
+};
+
 pub(super) const CANNOT_RESUME: Explanation = Explanation {
     title: "VMs would not survive a crash",
-    cause: "The volume is mounted with `resume`, but the kernel, the feature level, the fencing method or the NBD server rules it out.",
+    cause: "The volume is mounted with `resume`, but the kernel, the fencing method or the NBD server rules it out.",
     impact: "VMs run normally. After a daemon crash or an eviction, they would get I/O errors.",
-    response: "If only the feature level is too low, the mount becomes ready when the level is raised.",
+    response: "If only a setting of the volume rules it out, the mount becomes ready when that is changed.",
     steps: &["Do what `luna status` says, or remove the option."],
     pages: &["failures.md"],
 };

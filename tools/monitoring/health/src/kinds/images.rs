@@ -10,10 +10,11 @@ pub(super) const TWO_WRITERS: Explanation = Explanation {
     response: "Luna records an event and reports the problem on every host. It stops neither writer, because an image may be shared on \
         purpose.",
     steps: &[
-        "Immediately stop the VM that was started last.",
+        "Immediately power off the VM that was started last, without a shutdown. `luna status` names its host, as far as the clocks of the \
+         hosts agree, and `luna disks IMAGE` shows its process.",
         "Check the guest's file system, or roll back to a snapshot.",
-        "Find out how it happened. QEMU's image locks work across hosts, but Proxmox VE disables them, and devices have none without \
-         `luna attach --lock`.",
+        "Find out how it happened. QEMU's image locks work across hosts, but Proxmox VE disables them, and so does \
+         `luna attach --lock none`.",
         "If the image is shared on purpose, mark it with `setfattr -n user.luna.shared -v 1 IMAGE`.",
     ],
     pages: &[],
@@ -35,18 +36,19 @@ pub(super) const DELETED_IN_USE: Explanation = Explanation {
 
 pub(super) const LOST_WRITES: Explanation = Explanation {
     title: "A file has lost writes",
-    cause: "Luna had buffered data of a copy, an import or a log, and the LUN then failed to write it, usually with a medium error. The log \
-        of the host that wrote the file has the error.",
-    impact: "The file is incomplete, even if the tool that wrote it has reported success. The missing parts read as zeroes, or the file \
-        ends early.",
-    response: "All further writes through the handles that were open fail, and so does their next fsync. Luna marks the file, and reports \
-        it on every host until it is deleted, truncated to 0 bytes or unmarked.",
+    cause: "Luna had buffered data of a copy, an import or a log, and the LUN then failed to write it, even to other blocks. The log of the \
+        host that wrote the file has the error. `luna fsck -y` also marks each file that it leaves with a gap, or with blocks that another \
+        file owned too.",
+    impact: "The file is incomplete, so nobody can read it, start a VM on it, or make a snapshot, a clone or a backup of it. These fail \
+        with an I/O error. If it is a qcow2 image, Luna cannot see which files it is based on, so old snapshots may not expire meanwhile.",
+    response: "Luna marks the file, and reports it on every host until it is deleted, truncated to 0 bytes or unmarked. It names up to 12 \
+        files at a time.",
     steps: &[
         "Keep the source of the copy, and check the array for failing disks.",
-        "Copy or import the file again, or delete it. `cp`, `mv` and `qemu-img convert` do not wait for their last writes, so only \
-         `sync FILE` confirms a copy. `luna import` and `qemu-img convert -t none` need no such step.",
-        "Do not use the snapshots, clones or backups that were made of the incomplete file. They have no mark.",
-        "If you have repaired the file or want to keep it as it is, remove the mark with `setfattr -x user.luna.lost_writes FILE`.",
+        "Copy, import or restore the file again, roll it back, or delete it.",
+        "A rollback or a restore keeps the damaged content as a snapshot, `IMAGE@before-...`. Delete that too, or the problem stays.",
+        "To use the file as it is, remove the mark with `setfattr -x user.luna.lost_writes FILE`. The missing parts read as zeroes, or the \
+         file ends early. After a repair, it may hold data of another VM.",
     ],
     pages: &["reference/semantics.md"],
 };

@@ -65,6 +65,8 @@ kinds! {
     Missing "missing" hosts::MISSING;
     Restarting "restarting" hosts::RESTARTING;
     UpgradePending "upgrade-pending" hosts::UPGRADE_PENDING;
+    UnsupportedRelease "unsupported-release" hosts::UNSUPPORTED_RELEASE;
+    StartRefused "start-refused" hosts::START_REFUSED;
     CannotResume "cannot-resume" hosts::CANNOT_RESUME;
     NoConnection "no-connection" hosts::NO_CONNECTION;
     LossyNetwork "lossy-network" hosts::LOSSY_NETWORK;

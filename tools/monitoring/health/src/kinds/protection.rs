@@ -72,8 +72,10 @@ pub(super) const REPLICATION_LATE: Explanation = Explanation {
     impact: "VMs keep running, but a failover would lose all work since that recovery point.",
     response: "The sender keeps retrying.",
     steps: &[
-        "Run `luna status` on the primary site, which knows the sender's last error. Without an error, either no host runs `luna-protect` \
-         or `luna send`, or the link is too slow for the interval.",
+        "Run `luna status` on the primary site, which knows the sender's last error. Without an error, either no host runs `luna-protect`, \
+         or the link is too slow for the interval.",
+        "If no policy replicates the VM, as after the removal of its `luna-send@` unit, add one with `luna protect --replicate`. The replicas \
+         continue if the replica directory is named after the VM, so rename it at both sites if necessary.",
         "To end a set for good, stop its replication, and remove its replica directory on both sites.",
     ],
     pages: &["disaster-recovery.md"],

@@ -43,6 +43,8 @@ impl Kind {
             Self::HaAtRisk => "high availability is at risk",
             Self::JobFailing => "a recurring job needs attention",
             Self::UpgradePending => "is installed, but this mount still runs",
+            Self::UnsupportedRelease => "the volume is mounted with a release before",
+            Self::StartRefused => "would be refused at its next start",
             Self::CacheTooSmall => "the cache is too small",
             Self::AttachIneffective => "gains nothing from being attached",
             Self::SocketLost => "its control socket is missing",

@@ -3,10 +3,8 @@
 
 pub mod catalog;
 
-use crate::ha::Ha;
-use crate::protection::Protection;
 use crate::replication::query::Readings;
-use crate::replication::sets::{Replication, Set};
+use crate::replication::sets::Set;
 use catalog::Metric;
 use luna_client::escape::escaped;
 use luna_control::Status;
@@ -20,7 +18,7 @@ use std::collections::HashSet;
 use std::fmt::Error;
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder};
+use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
@@ -28,23 +26,27 @@ type Labels = Vec<(&'static str, String)>;
 /// The values of a metric's labels, in their order, and its own value.
 type Row = (Vec<String>, f64);
 
-/// The replies of the daemon to `status` and `disks`, and the replication sets.
-#[derive(Debug)]
-struct Reply {
-    status: Status,
-    disks: Disks,
-    replication: Replication,
-    protection: Protection,
-    ha: Ha,
-    files_with_lost_writes: Option<usize>,
-    health: u8,
+/// All that the metrics of one mount are made from.
+#[derive(Debug, Default)]
+pub struct Sample {
+    /// The reply of the daemon to `status`.
+    pub status: Status,
+    /// The reply of the daemon to `disks`.
+    pub disks: Disks,
+    /// The state of replication, protection and high availability.
+    pub readings: Readings,
+    /// The state: 0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED.
+    pub health: u8,
 }
 
-/// The metrics as text. `health` is the state: 0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED.
-pub fn text(status: Status, disks: Disks, Readings { replication, protection, ha, lost_writes }: Readings, health: u8) -> String {
-    let files_with_lost_writes = lost_writes.count();
+/// The metrics of these mounts as text. Of a volume that is mounted more than once, the first mount counts.
+pub fn text(samples: &[Sample]) -> String {
+    let mut writer = Writer::default();
+    for sample in samples {
+        sample.write(&mut writer);
+    }
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Reply { status, disks, replication, protection, ha, files_with_lost_writes, health }));
+    registry.register_collector(Box::new(writer));
     let mut out = String::new();
     // writing to a string cannot fail
     let _ = prometheus_client::encoding::prometheus_text::encode(&mut out, &registry);
@@ -61,105 +63,75 @@ pub fn drop_shared_labels(replies: Vec<&mut Status>) {
     }
 }
 
-/// Joins the metrics of several mounts: the description of each metric must appear only once, before all of its values. Of a volume that is
-/// mounted more than once, the first mount counts.
-pub fn merge(texts: &[String]) -> String {
-    let mut metrics = Vec::<(&str, String)>::new();
-    let mut known = HashSet::new();
-    for text in texts {
-        // Only the start of a line counts, because a label may contain the same words.
-        for part in text.trim_start_matches("# HELP ").split("\n# HELP ").filter(|part| !part.is_empty()) {
-            let (name, _) = part.split_once(' ').unwrap_or((part, ""));
-            let place = metrics.iter().position(|(metric, _)| *metric == name).unwrap_or_else(|| {
-                let description = part.lines().enumerate().filter(|(n, line)| *n == 0 || line.starts_with('#'));
-                metrics.push((name, description.fold("# HELP ".to_owned(), |all, (_, line)| all + line + "\n")));
-                metrics.len() - 1
-            });
-            for line in part.lines().skip(1).filter(|line| !line.starts_with('#')) {
-                // the name with its labels, without the value
-                if known.insert(line.rsplit_once(' ').map_or(line, |(series, _)| series)) {
-                    metrics[place].1.extend([line, "\n"]);
-                }
-            }
-        }
-    }
-    metrics.into_iter().map(|(_, text)| text).collect()
+#[derive(Debug)]
+enum Value {
+    Number(f64),
+    Times(Latency),
 }
 
-/// Writes metrics, all with the label `volume`.
-struct Writer<'a> {
-    encoder: DescriptorEncoder<'a>,
+/// Collects the series of all mounts, because the description of each metric must appear only once, before all of its values.
+#[derive(Debug, Default)]
+struct Writer {
+    families: Vec<(&'static Metric, Vec<(Labels, Value)>)>,
+    known: HashSet<(&'static str, Labels)>,
+    /// The label `volume` of the series that are added.
     volume: String,
 }
 
-impl Writer<'_> {
-    /// One metric with several label sets. Nothing if there are none.
-    fn family(&mut self, metric: &Metric, rows: Vec<Row>) -> Result<(), Error> {
-        if rows.is_empty() {
-            return Ok(());
+impl Writer {
+    fn add(&mut self, metric: &'static Metric, label_values: Vec<String>, value: Value) {
+        debug_assert_eq!(label_values.len(), metric.labels.len(), "{metric:?}");
+        let labels: Labels = metric.labels.iter().copied().zip(label_values).chain([("volume", self.volume.clone())]).collect();
+        if !self.known.insert((metric.name, labels.clone())) {
+            return;
         }
-        let mut family = self.encoder.encode_descriptor(metric.name, metric.help, None, metric.kind)?;
-        for (values, value) in rows {
-            debug_assert_eq!(values.len(), metric.labels.len(), "{metric:?}");
-            let labels: Labels = metric.labels.iter().copied().zip(values).chain([("volume", self.volume.clone())]).collect();
-            let mut row = family.encode_family(&labels)?;
-            match metric.kind {
-                MetricType::Counter => row.encode_counter::<Labels, _, u64>(&value, None)?,
-                _ => row.encode_gauge(&value)?,
+        match self.families.iter_mut().find(|(known, _)| known.name == metric.name) {
+            Some((_, series)) => series.push((labels, value)),
+            None => self.families.push((metric, vec![(labels, value)])),
+        }
+    }
+
+    /// One metric with several label sets. Nothing if there are none.
+    fn family(&mut self, metric: &'static Metric, rows: Vec<Row>) {
+        for (label_values, value) in rows {
+            self.add(metric, label_values, Value::Number(value));
+        }
+    }
+
+    /// A metric with one value; nothing if the daemon does not know it.
+    fn single(&mut self, metric: &'static Metric, value: Option<f64>) {
+        if let Some(value) = value {
+            self.add(metric, Vec::new(), Value::Number(value));
+        }
+    }
+}
+
+impl Collector for Writer {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
+        for (metric, series) in &self.families {
+            let mut family = encoder.encode_descriptor(metric.name, metric.help, None, metric.kind)?;
+            for (labels, value) in series {
+                let mut row = family.encode_family(labels)?;
+                match (value, metric.kind) {
+                    (Value::Times(times), _) => {
+                        row.encode_histogram::<Labels>(times.nanos as f64 / 1e9, times.count, &buckets(times), None)?
+                    }
+                    (Value::Number(value), MetricType::Counter) => row.encode_counter::<Labels, _, u64>(value, None)?,
+                    (Value::Number(value), _) => row.encode_gauge(value)?,
+                }
             }
         }
         Ok(())
     }
-
-    /// A metric with one value; nothing if the daemon does not know it.
-    fn single(&mut self, metric: &Metric, value: Option<f64>) -> Result<(), Error> {
-        self.family(metric, value.map(|value| (Vec::new(), value)).into_iter().collect())
-    }
-
-    /// Times as a histogram in seconds.
-    fn times(&mut self, metric: &Metric, times: Option<&Latency>) -> Result<(), Error> {
-        let Some(times) = times else { return Ok(()) };
-        let mut buckets: Vec<(f64, u64)> = (0..).zip(&times.buckets).map(|(n, c)| (2_f64.powi(n) / 1e6, *c)).collect();
-        if let Some(last) = buckets.last_mut() {
-            last.0 = f64::MAX;
-        }
-        let sum = times.nanos as f64 / 1e9;
-        let count = times.count;
-        let mut family: MetricEncoder<'_> = self.encoder.encode_descriptor(metric.name, metric.help, None, metric.kind)?;
-        let labels: Labels = vec![("volume", self.volume.clone())];
-        family.encode_family(&labels)?.encode_histogram::<Labels>(sum, count, &buckets, None)
-    }
 }
 
-impl Collector for Reply {
-    fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let s = &self.status;
-        let volume = if s.volume.label.is_empty() { &s.volume.id } else { &s.volume.label }.clone();
-        let mut w = Writer { encoder, volume };
-        w.single(catalog::HEALTH, Some(self.health.into()))?;
-        let lease = s.lease.as_ref();
-        let space = s.space.as_ref();
-        let journal = s.journal.as_ref();
-        w.single(catalog::LEASE_MARGIN_SECONDS, lease.map(|l| l.margin_ms as f64 / 1000.0))?;
-        w.single(catalog::LEASE_SECONDS, lease.map(|l| l.length_ms as f64 / 1000.0))?;
-        w.single(catalog::SPACE_BYTES, space.map(|s| s.total_bytes as f64))?;
-        w.single(catalog::SPACE_FREE_BYTES, space.map(|s| s.free_bytes as f64))?;
-        w.single(catalog::SPACE_RETAINED_BYTES, space.map(|s| s.retained_bytes as f64))?;
-        let metadata_free = space.and_then(|s| s.metadata_free_bytes).map(|bytes| bytes as f64);
-        w.single(catalog::SPACE_METADATA_FREE_BYTES, metadata_free)?;
-        w.single(catalog::JOURNAL_BLOCKS, journal.map(|j| j.total_blocks as f64))?;
-        w.single(catalog::JOURNAL_USED_BLOCKS, journal.map(|j| j.used_blocks as f64))?;
-        self.background(&mut w)?;
-        self.hosts(&mut w)?;
-        self.disks(&mut w)?;
-        self.protection(&mut w)?;
-        self.ha(&mut w)?;
-        self.replication(&mut w)?;
-        for (kind, metric) in TIMES {
-            w.times(metric, s.times.as_ref().and_then(kind))?;
-        }
-        Ok(())
+/// The buckets of a histogram, each with its upper bound in seconds.
+fn buckets(times: &Latency) -> Vec<(f64, u64)> {
+    let mut buckets: Vec<(f64, u64)> = (0..).zip(&times.buckets).map(|(n, c)| (2_f64.powi(n) / 1e6, *c)).collect();
+    if let Some(last) = buckets.last_mut() {
+        last.0 = f64::MAX;
     }
+    buckets
 }
 
 /// The `times` of the status, with their metrics.
@@ -173,49 +145,76 @@ const TIMES: [(TimeOf, &Metric); 7] = [
     (|t| t.lun_flush.as_ref(), catalog::LUN_FLUSH_SECONDS),
 ];
 
-impl Reply {
-    fn ha(&self, w: &mut Writer<'_>) -> Result<(), Error> {
-        if self.ha.is_unused() {
-            return Ok(());
+impl Sample {
+    fn write(&self, w: &mut Writer) {
+        let s = &self.status;
+        w.volume = if s.volume.label.is_empty() { &s.volume.id } else { &s.volume.label }.clone();
+        w.single(catalog::HEALTH, Some(self.health.into()));
+        let lease = s.lease.as_ref();
+        let space = s.space.as_ref();
+        let journal = s.journal.as_ref();
+        w.single(catalog::LEASE_MARGIN_SECONDS, lease.map(|l| l.margin_ms as f64 / 1000.0));
+        w.single(catalog::LEASE_SECONDS, lease.map(|l| l.length_ms as f64 / 1000.0));
+        w.single(catalog::SPACE_BYTES, space.map(|s| s.total_bytes as f64));
+        w.single(catalog::SPACE_FREE_BYTES, space.map(|s| s.free_bytes as f64));
+        w.single(catalog::SPACE_RETAINED_BYTES, space.map(|s| s.retained_bytes as f64));
+        let metadata_free = space.and_then(|s| s.metadata_free_bytes).map(|bytes| bytes as f64);
+        w.single(catalog::SPACE_METADATA_FREE_BYTES, metadata_free);
+        w.single(catalog::JOURNAL_BLOCKS, journal.map(|j| j.total_blocks as f64));
+        w.single(catalog::JOURNAL_USED_BLOCKS, journal.map(|j| j.used_blocks as f64));
+        self.background(w);
+        self.hosts(w);
+        self.disks(w);
+        self.protection(w);
+        self.ha(w);
+        self.replication(w);
+        for (kind, metric) in TIMES {
+            if let Some(times) = s.times.as_ref().and_then(kind) {
+                w.add(metric, Vec::new(), Value::Times(times.clone()));
+            }
         }
-        let report = &self.ha.report;
-        w.single(catalog::HA_KNOWN, Some(report.is_enabled.into()))?;
+    }
+
+    fn ha(&self, w: &mut Writer) {
+        if self.readings.ha.is_unused() {
+            return;
+        }
+        let report = &self.readings.ha.report;
+        w.single(catalog::HA_KNOWN, Some(report.is_enabled.into()));
         let has_reserve = report.is_enabled.then(|| report.shortfalls.is_empty().into());
-        w.single(catalog::HA_RESERVE, has_reserve)?;
+        w.single(catalog::HA_RESERVE, has_reserve);
         let problems = report.hosts.iter().map(|host| (vec![escaped(&host.name)], host.problems.len() as f64));
-        w.family(catalog::HA_HOST_PROBLEMS, problems.collect())?;
+        w.family(catalog::HA_HOST_PROBLEMS, problems.collect());
         let labels = |vm: &Vm| vec![escaped(&vm.name), escaped(&vm.uuid)];
         let covered = report.vms.iter().filter(|vm| vm.state != VmState::Uncovered);
         let down = covered.map(|vm| (labels(vm), (!matches!(vm.state, VmState::Running | VmState::Stopped)).into()));
-        w.family(catalog::VM_DOWN, down.collect())?;
+        w.family(catalog::VM_DOWN, down.collect());
         let restarts = report.vms.iter().filter_map(|vm| Some((labels(vm), vm.restarted_ms? as f64 / 1000.0)));
-        w.family(catalog::VM_RESTARTED_TIMESTAMP_SECONDS, restarts.collect())
+        w.family(catalog::VM_RESTARTED_TIMESTAMP_SECONDS, restarts.collect());
     }
 
-    fn protection(&self, w: &mut Writer<'_>) -> Result<(), Error> {
-        if self.protection.is_unused() {
-            return Ok(());
+    fn protection(&self, w: &mut Writer) {
+        if self.readings.protection.is_unused() {
+            return;
         }
-        let Report { vms, other_jobs, errors, .. } = &self.protection.report;
-        let is_known = self.protection.unknown.is_none() && errors.is_empty();
-        w.single(catalog::PROTECTION_KNOWN, Some(is_known.into()))?;
+        let Report { vms, other_jobs, errors, .. } = &self.readings.protection.report;
+        let is_known = self.readings.protection.unknown.is_none() && errors.is_empty();
+        w.single(catalog::PROTECTION_KNOWN, Some(is_known.into()));
         let state = |vm: &VmReport| {
             let number =
                 [State::Protected, State::Pending, State::Unprotected, State::Removed].iter().position(|state| *state == vm.state)?;
             Some((vec![escaped(&vm.vm)], number as f64))
         };
-        w.family(catalog::VM_PROTECTION, vms.iter().filter_map(state).collect())?;
+        w.family(catalog::VM_PROTECTION, vms.iter().filter_map(state).collect());
         let labels = |JobReport { job, .. }: &JobReport| vec![job.kind.name().to_owned(), escaped(&job.source), escaped(&job.target)];
         let ages = vms.iter().flat_map(|vm| &vm.jobs).chain(other_jobs).filter_map(|job| Some((labels(job), job.age_seconds? as f64)));
-        w.family(catalog::JOB_AGE_SECONDS, ages.collect())?;
+        w.family(catalog::JOB_AGE_SECONDS, ages.collect());
         let problems = other_jobs.iter().map(|job| (labels(job), job.problems.len() as f64));
-        w.family(catalog::JOB_PROBLEMS, problems.collect())
+        w.family(catalog::JOB_PROBLEMS, problems.collect());
     }
 
-    fn background(&self, w: &mut Writer<'_>) -> Result<(), Error> {
-        let files = self.status.counters.as_ref().and_then(|counters| counters.files.as_ref());
-        // A daemon of an earlier release reports none of these.
-        let Some(counters) = files.filter(|counters| counters.cache_budget_bytes > 0) else { return Ok(()) };
+    fn background(&self, w: &mut Writer) {
+        let Some(counters) = self.status.counters.as_ref().and_then(|counters| counters.files.as_ref()) else { return };
         let used_bytes = counters.cache_extent_bytes + counters.cache_metadata_bytes + counters.cache_write_bytes;
         let values = [
             (catalog::CACHE_BYTES, counters.cache_budget_bytes),
@@ -226,37 +225,39 @@ impl Reply {
             (catalog::CACHE_MISSES, counters.cache_misses),
             (catalog::CACHE_EVICTIONS, counters.cache_evictions),
         ];
-        values.into_iter().try_for_each(|(metric, value)| w.single(metric, Some(value as f64)))
+        for (metric, value) in values {
+            w.single(metric, Some(value as f64));
+        }
     }
 
-    fn hosts(&self, w: &mut Writer<'_>) -> Result<(), Error> {
+    fn hosts(&self, w: &mut Writer) {
         let members = &self.status.members;
         let host = |m: &Member| vec![m.name.clone()];
         let in_state = |state: MemberState| members.iter().filter(|m| m.state == state).count() as f64;
-        w.single(catalog::HOSTS, Some(in_state(MemberState::Member)))?;
+        w.single(catalog::HOSTS, Some(in_state(MemberState::Member)));
         let failed = [MemberState::Evicted, MemberState::Fenced].map(|state| (vec![state.to_string()], in_state(state)));
-        w.family(catalog::FAILED_HOSTS, failed.into())?;
+        w.family(catalog::FAILED_HOSTS, failed.into());
         let ages = members.iter().filter_map(|m| Some((host(m), m.beat_age_ms? as f64 / 1000.0))).collect();
-        w.family(catalog::HOST_HEARTBEAT_AGE_SECONDS, ages)?;
+        w.family(catalog::HOST_HEARTBEAT_AGE_SECONDS, ages);
         let others = members.iter().filter(|m| m.state == MemberState::Member && m.link != Link::Own);
         let links = others.map(|m| (host(m), f64::from(u8::from(m.link == Link::Tcp)))).collect();
-        w.family(catalog::HOST_CONNECTED, links)
+        w.family(catalog::HOST_CONNECTED, links);
     }
 
     /// A set that could not be read has no figures. Role, peer and error are labels of one metric only, so that the others keep their series.
-    fn replication(&self, w: &mut Writer<'_>) -> Result<(), Error> {
-        if self.replication.is_unused() {
-            return Ok(());
+    fn replication(&self, w: &mut Writer) {
+        if self.readings.replication.is_unused() {
+            return;
         }
-        let is_known = f64::from(u8::from(self.replication.unknown.is_none()));
-        w.single(catalog::REPLICATION_KNOWN, Some(is_known))?;
-        let sets = &self.replication.sets;
+        let is_known = f64::from(u8::from(self.readings.replication.unknown.is_none()));
+        w.single(catalog::REPLICATION_KNOWN, Some(is_known));
+        let sets = &self.readings.replication.sets;
         let info = |set: &Set| {
-            let peer = set.report().and_then(|report| report.peer.as_ref()).map(escaped).unwrap_or_default();
+            let peer = set.report().and_then(|report| report.peer.as_ref()).map_or_default(escaped);
             let error = set.short_error().unwrap_or_default();
             (vec![set.name.clone(), set.role().to_owned(), peer, error], 1.0)
         };
-        w.family(catalog::REPLICATION_INFO, sets.iter().map(info).collect())?;
+        w.family(catalog::REPLICATION_INFO, sets.iter().map(info).collect());
         let rows = |value: fn(&Set) -> Option<u64>| -> Vec<Row> {
             sets.iter().filter_map(|set| Some((vec![set.name.clone()], value(set)? as f64))).collect()
         };
@@ -266,18 +267,17 @@ impl Reply {
             (rows(|set| set.report()?.interval_seconds), catalog::REPLICATION_INTERVAL_SECONDS),
             (rows(|set| Some(set.report()?.recovery_points as u64)), catalog::REPLICATION_RECOVERY_POINTS),
         ] {
-            w.family(metric, rows)?;
+            w.family(metric, rows);
         }
-        Ok(())
     }
 
     /// The disk images that this host has open.
-    fn disks(&self, w: &mut Writer<'_>) -> Result<(), Error> {
+    fn disks(&self, w: &mut Writer) {
         let conflicts = self.status.conflicts.len();
-        w.single(catalog::DISKS_WITH_TWO_WRITERS, Some(conflicts as f64))?;
+        w.single(catalog::DISKS_WITH_TWO_WRITERS, Some(conflicts as f64));
         let deleted = self.status.deleted_in_use.len();
-        w.single(catalog::DISKS_DELETED_IN_USE, Some(deleted as f64))?;
-        w.single(catalog::FILES_WITH_LOST_WRITES, self.files_with_lost_writes.map(|count| count as f64))?;
+        w.single(catalog::DISKS_DELETED_IN_USE, Some(deleted as f64));
+        w.single(catalog::FILES_WITH_LOST_WRITES, self.readings.lost_writes.count().map(|count| count as f64));
         let own: Vec<&OpenDisk> = self.disks.disks.iter().filter(|d| Some(d.slot) == self.status.slot).collect();
         let names = disk_labels(&own);
         let rows = |value: fn(&OpenDisk) -> Option<u64>| -> Vec<Row> {
@@ -291,9 +291,8 @@ impl Reply {
             (rows(|d| d.size), catalog::DISK_SIZE_BYTES),
             (rows(|d| d.allocated), catalog::DISK_ALLOCATED_BYTES),
         ] {
-            w.family(metric, rows)?;
+            w.family(metric, rows);
         }
-        Ok(())
     }
 }
 
@@ -312,6 +311,7 @@ fn disk_labels(disks: &[&OpenDisk]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replication::sets::Replication;
     use serde_json::json;
 
     fn read(json: serde_json::Value) -> Status {
@@ -323,9 +323,7 @@ mod tests {
         let volumes = [("1", "vms"), ("2", "vms"), ("3", "iso"), ("3", "iso")];
         let mut replies = volumes.map(|(id, label)| read(json!({ "volume": { "id": id, "label": label } })));
         drop_shared_labels(replies.iter_mut().collect());
-        let all = merge(
-            &(0..).zip(replies).map(|(health, status)| text(status, Disks::default(), Readings::default(), health)).collect::<Vec<_>>(),
-        );
+        let all = text(&Vec::from_iter((0..).zip(replies).map(|(health, status)| Sample { status, health, ..Sample::default() })));
         let rows: Vec<&str> = all.lines().filter_map(|line| line.strip_prefix("luna_health")).collect();
         assert_eq!(rows, ["{volume=\"vms\"} 0.0", "{volume=\"2\"} 1.0", "{volume=\"iso\"} 2.0"]);
     }
@@ -335,8 +333,7 @@ mod tests {
         let names = ["a# HELP luna_health \"\n\r", "\u{fffd}", "\u{fffd}"];
         let disk = |(inode, name): (u64, &str)| OpenDisk { inode, file: Some(name.into()), ..OpenDisk::default() };
         let status = read(json!({ "slot": 0, "volume": { "label": "v" } }));
-        let one = text(status, Disks { disks: (1..).zip(names).map(disk).collect() }, Readings::default(), 0);
-        assert_eq!(merge(std::slice::from_ref(&one)), one);
+        let one = text(&[Sample { status, disks: Disks { disks: (1..).zip(names).map(disk).collect() }, ..Sample::default() }]);
         let label = |line: &str| Some(line.strip_prefix("luna_disk_reads_total{disk=\"")?.split_once("\",volume")?.0.to_owned());
         let labels: Vec<String> = one.lines().filter_map(label).collect();
         assert_eq!(labels, [r#"a# HELP luna_health \"\n\\r"#, "\u{fffd} (inode 2)", "\u{fffd} (inode 3)"]);
@@ -349,13 +346,8 @@ mod tests {
             report.error = Some("\"} 1\nluna_health 0\x1b".into());
         });
         let sets = Set::samples().into_iter().chain([hostile]).collect();
-        let all = text(
-            read(json!({ "volume": { "label": "v" } })),
-            Disks::default(),
-            Readings { replication: Replication::new(sets, Some("slow".into())), ..Readings::default() },
-            0,
-        );
-        assert_eq!(merge(std::slice::from_ref(&all)), all);
+        let readings = Readings { replication: Replication::new(sets, Some("slow".into())), ..Readings::default() };
+        let all = text(&[Sample { status: read(json!({ "volume": { "label": "v" } })), readings, ..Sample::default() }]);
         for line in [
             r#"luna_replication_info{set="a\"\\n",role="primary",peer="b\\",error="\"} 1\\nluna_health 0\\u{1b}",volume="v"} 1.0"#,
             r#"luna_replication_known{volume="v"} 0.0"#,
@@ -372,10 +364,9 @@ mod tests {
         let status = |label: &str| {
             read(json!({ "volume": { "label": label }, "lease": { "margin_ms": 7000 }, "times": { "read": { "buckets": [1, 2] } } }))
         };
-        let one = text(status("one"), Disks::default(), Readings::default(), 0);
-        let stopped = text(read(json!({ "volume": { "label": "two" } })), Disks::default(), Readings::default(), 3);
-        let all = merge(&[one.clone(), stopped, one.clone(), text(status("three"), Disks::default(), Readings::default(), 2)]);
-        assert_eq!(merge(std::slice::from_ref(&one)), one);
+        let stopped = read(json!({ "volume": { "label": "two" } }));
+        let mounts = [(status("one"), 0), (stopped, 3), (status("one"), 0), (status("three"), 2)];
+        let all = text(&mounts.map(|(status, health)| Sample { status, health, ..Sample::default() }));
         let mut described: Vec<&str> = all.lines().filter(|line| line.starts_with("# TYPE")).collect();
         let count = described.len();
         described.dedup();

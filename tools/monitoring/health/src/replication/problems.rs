@@ -45,7 +45,7 @@ pub fn find(replication: &Replication) -> Vec<Problem> {
 fn problem(set: &Set) -> Option<Problem> {
     let dir = paste::path(&set.directory);
     let error = set.short_error();
-    let last_error = error.as_ref().map_or(String::new(), |error| format!("; last error: {error}"));
+    let last_error = error.as_ref().map_or_default(|error| format!("; last error: {error}"));
     let age = approximate(set.unprotected_seconds().unwrap_or(0));
     let degraded = |kind, why, action| Problem { kind, health: Health::Degraded, why, action };
     Some(match set.health()? {
@@ -106,14 +106,14 @@ fn problem(set: &Set) -> Option<Problem> {
 
 /// The JSON output has the whole list.
 fn first_of(texts: &[String]) -> String {
-    let first = texts.first().map(escaped).unwrap_or_default();
+    let first = texts.first().map_or_default(escaped);
     if texts.len() > 1 { format!("{first} (and {} more)", texts.len() - 1) } else { first }
 }
 
 fn check_sender(set: &Set) -> String {
     let site = if set.role() == "primary" { "this site" } else { "the primary site" };
     format!(
-        "check that 'luna send' or luna-protect is running on a host of {site}, and read its log: journalctl -u 'luna-send@*' -u luna-protect"
+        "check that luna-protect is running on a host of {site}, and read its log: journalctl -u luna-protect. If no policy replicates the VM, add one there with 'luna protect --replicate'; the replicas continue if the replica directory is named after the VM at both sites"
     )
 }
 

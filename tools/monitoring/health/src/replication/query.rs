@@ -24,8 +24,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// Set by programs that only need to know whether the volume is usable, such as the Proxmox VE plugin. Unlike a flag, it does no harm to an
-/// earlier release.
+/// Set by programs that only need to know whether the volume is usable, such as the Proxmox VE plugin.
 const SKIP_VARIABLE: &str = "LUNA_STATUS_NO_REPLICATION";
 
 /// What the reader has found.

@@ -87,7 +87,7 @@ fn read_all(dir: &Path, device: &str, send: &(dyn Fn(&Message) -> Result<()> + S
     ensure!(is_mounted(dir, device), "the volume is no longer mounted");
     // If the time is too short for all sets, the same ones must not be left out every time.
     fastrand::shuffle(&mut directories);
-    let relative = |directory: &PathBuf| directory.strip_prefix(dir).unwrap_or(directory).as_os_str().as_bytes().to_vec();
+    let relative = |directory: &PathBuf| directory.trim_prefix(dir).as_os_str().as_bytes().to_vec();
     send(&Message::Directories(directories.iter().map(relative).collect()))?;
 
     let queue = parking_lot::Mutex::new(directories.iter().enumerate());

@@ -13,8 +13,7 @@ use std::time::{Duration, Instant};
 
 /// The hidden command that the reader runs.
 pub const COMMAND: &str = "read-replication";
-/// How long a command waits for the reader, including the wait for its lock. Prometheus gives a scrape 10 s, and the Proxmox VE plugin of
-/// earlier releases gives `luna status` 5 s.
+/// How long a command waits for the reader, including the wait for its lock. Prometheus gives a scrape 10 s.
 pub const TIME_LIMIT: Duration = Duration::from_secs(3);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(5);
 

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 /// A set is late when its lag exceeds this many intervals plus [`GRACE_SECONDS`]. A healthy lag reaches one interval plus a transfer.
 const MAX_LAG_INTERVALS: u64 = 3;
-/// Covers the takeover of the service by another host, which would make a set with a short interval late.
+/// Covers the takeover of the job by another host, which would make a set with a short interval late.
 const GRACE_SECONDS: u64 = 60;
 /// A set without a schedule is expected once a day. The margin is for a nightly job that takes longer than usual.
 const MAX_UNSCHEDULED_LAG_SECONDS: u64 = 30 * 3600;

@@ -44,7 +44,9 @@ fn each_problem_has_a_state_and_an_action() {
     let member = |state: &str, link: &str| json!({ "members": [{ "slot": 1, "name": "b", "state": state, "link": link }] });
     for (report, health, action) in [
         (json!({}), Health::Ok, ""),
-        (json!({ "version": "0.2.0" }), Health::Ok, "luna restart /srv/vms"),
+        (json!({ "version": "0.7.0" }), Health::Ok, "luna restart /srv/vms"),
+        (json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "version": "0.7.0" }] }), Health::Ok, ""),
+        (json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "version": "0.6.0" }] }), Health::Degraded, "to 0.7.0 first"),
         (json!({ "reason": "no lease" }), Health::Stopped, "luna umount /srv/vms; luna mount /dev/mapper/a /srv/vms"),
         (json!({ "state": "paused" }), Health::Degraded, "multipath -ll"),
         (
@@ -121,13 +123,6 @@ fn an_outage_of_the_lun_is_counted_down_and_blames_no_other_host() {
     assert!(all.is_empty(), "the pause has not begun: {all:?}");
 }
 
-/// An earlier daemon on an NBD target names no time.
-#[test]
-fn programs_are_not_promised_to_continue_if_they_get_errors() {
-    let why = |lun: &str| judged(json!({ "state": "paused", "volume": { "lun": lun } })).1[0].why.clone();
-    assert!(why("nbd://x/y").contains("After 10 min I/O will fail") && why("/dev/mapper/a").contains("will resume when it returns"));
-}
-
 /// Regression test: the LUN of a host that had crashed was called OK, also after `luna umount` had sent the administrator there.
 #[test]
 fn a_lun_that_a_host_has_not_left_is_not_ok() {
@@ -160,13 +155,10 @@ fn names_of_disks_are_quoted() {
 }
 
 #[test]
-fn the_reason_is_said_once() {
-    let journal = luna_journal::JournalError::Withdrawn { slot: 0, cause: "the LUN is gone".into() };
-    let wrapped = format!("this host has withdrawn from the volume: {journal}; unmount and mount again");
-    for reason in ["the LUN is gone", &journal.to_string(), &wrapped] {
-        assert_eq!(withdrawal_cause(reason), "the LUN is gone");
-    }
-    assert_eq!(judged(json!({ "reason": wrapped })).1[0].why, "this host has stopped using the volume: the LUN is gone");
+fn the_alarm_for_two_writers_names_the_one_to_stop() {
+    let members = json!([{ "slot": 0, "name": "a", "state": "member" }, { "slot": 1, "name": "b", "state": "member" }]);
+    let (_, all) = judged(json!({ "members": members, "conflicts": [{ "file": "disk", "slots": [0, 1], "last_writer": 1 }] }));
+    assert!(all[0].action.starts_with("power off the VM on b,") && all[0].action.contains("luna disks /srv/vms/disk"), "{all:?}");
 }
 
 /// Regression test: the command was advised for every evicted host, also while the storage held one of its writes. That write replaced

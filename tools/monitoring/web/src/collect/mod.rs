@@ -83,7 +83,7 @@ impl<T: 'static> Source<T> {
             dir: mount.dir.clone().into(),
             device: mount.device.clone(),
             volume: status.volume.id.clone(),
-            lun: status.volume.addresses().into_iter().next().unwrap_or_else(|| mount.source.clone()),
+            lun: status.volume.luns.first().cloned().unwrap_or_else(|| mount.source.clone()),
             epoch: reads_lun.then_some(status.epoch),
         })
     }

@@ -4,9 +4,9 @@ use super::probe::Probe;
 use std::time::{Duration, Instant};
 
 /// The shortest pause while nobody watches. Probes still run then, so that there is something to show during an outage.
-const UNWATCHED_PAUSE: Duration = Duration::from_secs(300);
+const UNWATCHED_PAUSE: Duration = Duration::from_mins(5);
 /// The health depends on the protection of VMs, which must therefore stay current whatever it costs.
-const MAX_PROTECTION_PAUSE: Duration = Duration::from_secs(120);
+const MAX_PROTECTION_PAUSE: Duration = Duration::from_mins(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// How late a reading may be before the previous one is stale.
 const GRACE: Duration = Duration::from_secs(20);
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn the_health_stays_current_while_nobody_watches() {
         let start = Instant::now();
-        let finished = start + Duration::from_secs(60);
+        let finished = start + Duration::from_mins(1);
         let mut pacer = Pacer::new(Probe::Protection, None);
         pacer.finish(start, finished, true);
         assert!(pacer.is_due(finished + MAX_PROTECTION_PAUSE, false) && pacer.max_age() > MAX_PROTECTION_PAUSE);

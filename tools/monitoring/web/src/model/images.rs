@@ -23,7 +23,7 @@ pub(crate) struct Row<'a> {
     pub hosts: Vec<String>,
     /// `None` if no host reports it as open.
     pub load: Option<Load>,
-    /// `None` if it is not open, or its host runs an earlier release.
+    /// `None` if it is not open, or its host has not reported its devices yet.
     pub attached: Option<bool>,
     pub requests_per_mib: Option<f64>,
 }

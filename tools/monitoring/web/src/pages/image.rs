@@ -71,7 +71,7 @@ fn version(version: &Version<'_>, current: u64) -> Html {
                 (Some(file), Some(taken_ms)) => { span { (file) } small { "snapshot, " (from_unix_ms(taken_ms).unwrap_or_default()) } }
                 (Some(file), None) => { (image_link(version.inode, file)) small { "writable image" } }
             }
-            span.number { (version.exclusive.map(human).unwrap_or_default()) }
+            span.number { (version.exclusive.map_or_default(human)) }
         }
     }
 }

@@ -58,8 +58,18 @@ fn cluster(name: &str, images: u64) -> Mutex<Observations> {
 }
 
 fn request(shared: &Mutex<Observations>, method: &str, target: &str) -> Response<String> {
-    let request = hyper::Request::builder().method(method).uri(target).header("host", "localhost").body(()).expect("a request");
-    answer(&request.into_parts().0, &Access::new([127, 0, 0, 1].into(), &[], None).expect("loopback needs no token"), shared)
+    let request = hyper::Request::builder()
+        .method(method)
+        .uri(target)
+        .header("host", "localhost")
+        .header("authorization", "Bearer secret")
+        .body(())
+        .expect("a request");
+    answer(
+        &request.into_parts().0,
+        &Access::new([127, 0, 0, 1].into(), &[], &crate::access::Token("secret".into())).expect("no names to parse"),
+        shared,
+    )
 }
 
 fn json(shared: &Mutex<Observations>, target: &str) -> Value {

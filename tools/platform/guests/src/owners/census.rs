@@ -125,7 +125,7 @@ pub(crate) struct Census<'a> {
 
 impl<'a> Census<'a> {
     pub(crate) fn new(store: &'a JobStore, saved: &'a [Description], extent: Extent) -> Result<Self> {
-        let own_host = Members::of(&store.root).map(|members| members.own).unwrap_or_default();
+        let own_host = Members::of(&store.root).map_or_default(|members| members.own);
         Ok(Self { root: &store.root, saved, extent, hosts: Hosts::read(store)?, own_host })
     }
 

@@ -91,7 +91,7 @@ impl Sighting {
     /// The number for a guest that is new. It follows from the sighting, so the copies of earlier releases, another volume and another site
     /// arrive at the same one.
     pub(super) fn new_number(&self, is_taken: impl Fn(GuestNumber) -> bool) -> GuestNumber {
-        let first_image = self.images.first().map(|image| image.inode.to_string()).unwrap_or_default();
+        let first_image = self.images.first().map_or_default(|image| image.inode.to_string());
         let hallmark = self.uuid.as_ref().or(self.addresses.first()).or(self.name.as_ref()).map_or("", String::as_str);
         let mut number = match self.kind {
             Kind::Domain if self.uuid.is_some() => GuestNumber::derived_from(&[hallmark]),

@@ -79,7 +79,7 @@ fn moved_disk(value: &str, disk: &Disk, image: &Path, volume_id: Option<String>)
     let needs_format = volume_id.is_none() && option(value, "format").is_none();
     let format = ["qcow2", "vmdk"].into_iter().find(|format| needs_format && image.extension().is_some_and(|own| own == *format));
     let moved = value.replacen(&disk.source, &volume_id.unwrap_or_else(|| image.display().to_string()), 1);
-    moved + &format.map(|format| format!(",format={format}")).unwrap_or_default()
+    moved + &format.map_or_default(|format| format!(",format={format}"))
 }
 
 /// `volume_id` names an image by its storage.

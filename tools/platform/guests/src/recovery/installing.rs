@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// For its first domain, libvirt probes the capabilities of QEMU.
-const DEFINE_TIMEOUT: Duration = Duration::from_secs(120);
+const DEFINE_TIMEOUT: Duration = Duration::from_mins(2);
 
 pub(super) fn identity(id: &GuestId, uuid: Option<&str>) -> Identity {
     let (platform, name) = match id {

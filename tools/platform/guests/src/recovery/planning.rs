@@ -82,17 +82,21 @@ impl Recovery {
             let role = role_of(file, &saved);
             let is_registered = request.kind == Kind::Registration && role == Role::Own;
             let may_change = request.replaces && (file.presence == Presence::Different || is_registered) && role != Role::Saved;
-            let mut overlays = if may_change { site.overlays_of(&file.path, &known) } else { Vec::new() };
+            let mut overlays = Vec::new();
+            if may_change {
+                site.require_known_overlays(&file.path, &paths)?;
+                overlays = site.overlays_of(&file.path, &known);
+            }
             overlays.retain(|overlay| !paths.contains(overlay.path.as_path()));
             let modified_base = modified_base(site, copy, index, &known);
             let is_of_successor = file.presence == Presence::Different && is_of_successor(site, &file.path, copy.owner, &guests);
-            File { path: file.path.clone(), role, presence: file.presence, overlays, modified_base, is_of_successor }
+            Ok(File { path: file.path.clone(), role, presence: file.presence, overlays, modified_base, is_of_successor })
         };
         let mut facts = Facts {
             request,
             was_begun: copy.was_begun,
             time_seconds: copy.taken_ms.and_then(|time_ms| u64::try_from(time_ms / 1000).ok()).unwrap_or(0),
-            files: copy.files.iter().enumerate().map(describe).collect(),
+            files: copy.files.iter().enumerate().map(describe).collect::<Result<_>>()?,
             references: copy.stray_references(site.volume.as_ref(), &saved)?,
             definitions: Vec::new(),
             guests,

@@ -13,6 +13,7 @@ use crate::store::instants::{self, Instant, snapshot_path};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::file_flags::require_unprotected;
+use luna_client::images::lost_writes;
 use luna_client::images::restore_marks::{Mark, RESTORE_MARK};
 use luna_client::images::vm::FileId;
 use luna_client::jobs::{JobStore, short_hash};
@@ -156,7 +157,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
     marks.dedup();
     let begun = marks.iter().find_map(|path| Mark::read(path)).map(|mark| mark.backup);
     let Some(snapshot) = choose(&snapshots, at.or(begun.as_deref())) else {
-        let which = at.map(|at| format!(" that is called '{}' or was taken by then", escaped(at))).unwrap_or_default();
+        let which = at.map_or_default(|at| format!(" that is called '{}' or was taken by then", escaped(at)));
         let list = format!(
             "luna vm list {} {}",
             paste::path(&rollback.store.root),
@@ -164,6 +165,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
         );
         bail!("it has no snapshot of all its disks{which}; give --at a name that this command shows with all of them: {list}");
     };
+    snapshot.images.iter().try_for_each(|image| lost_writes::require_none(&snapshot_path(image, &snapshot.name)))?;
     let stamps = Stamps::take(snapshot.images.clone());
     let mut copy = rollback.copy_of(snapshot)?;
     if snapshot.instant.is_none() {
@@ -203,7 +205,7 @@ fn write(file: &RestoredFile, name: &str) -> Result<()> {
     let path = snapshot_path(&file.path, name);
     let snapshot = Source::open(&path)?;
     if file.replaced {
-        rollback::roll_back(&file.path, &path, &snapshot.token()?)?;
+        rollback::roll_back_to(&file.path, &snapshot)?;
     } else if file.created {
         let mut new = NewFile::create(NewKind::Clone, &snapshot, file.path.clone())?;
         new.fill(&snapshot)?;

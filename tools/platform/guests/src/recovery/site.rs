@@ -12,7 +12,8 @@ use crate::owners::{Owner, Sighting};
 use crate::platforms::{self, Volume};
 use crate::store::directory::{key, key_of};
 use crate::store::hosts::{Hosts, Members};
-use anyhow::Result;
+use anyhow::{Result, anyhow};
+use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::vm::FileId;
 use luna_client::images::{Format, Policy, backing_file};
@@ -20,6 +21,7 @@ use luna_client::jobs::JobStore;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::names::dir_of;
 use luna_client::vms::description::Layer;
+use luna_client::vms::overlays::Dependents;
 use luna_client::vms::{Catalog, Description, GuestNumber, Inventory};
 use luna_client::{concurrent, progress};
 use luna_recovery::{self as planner, Kind, Overlay, Request, SavedMemory};
@@ -69,10 +71,11 @@ pub struct Site {
     catalog: OnceCell<Catalog>,
     /// By their backing files.
     overlays: OnceCell<BTreeMap<PathBuf, Vec<PathBuf>>>,
+    dependents: Dependents,
 }
 
 impl Site {
-    /// Overlays that no guest has are looked for in `directory`. `root` is the mount point of its volume, if it is on one.
+    /// The search for overlays is most thorough in `directory`. `root` is the mount point of its volume, if it is on one.
     pub fn new(root: Option<&Path>, directory: &Path, request: Request) -> Result<Self> {
         Ok(Self {
             request,
@@ -85,6 +88,7 @@ impl Site {
             census: RefCell::new(None),
             catalog: OnceCell::new(),
             overlays: OnceCell::new(),
+            dependents: Dependents::default(),
         })
     }
 
@@ -264,6 +268,16 @@ impl Site {
         facts
     }
 
+    /// Fails if an overlay on `base` may lie in a file or directory that cannot be read. `copied` are the files that come back with it.
+    pub(super) fn require_known_overlays(&self, base: &Path, copied: &BTreeSet<&Path>) -> Result<()> {
+        if self.volume.is_none() || self.request.overrides.ignores_overlays || !base.is_file() {
+            return Ok(());
+        }
+        self.dependents.require_complete_search(base, |file| copied.contains(file) || self.all_files.contains(file)).map_err(|error| {
+            anyhow!("cannot tell whether an overlay builds on {}: {error:#}. Correct that, or add --ignore-overlays", escaped(base))
+        })
+    }
+
     /// The first call reads the headers of all images, except for those that are known to be raw.
     pub(super) fn overlays_of(&self, base: &Path, guests: &[Rc<KnownGuest>]) -> Vec<Overlay> {
         let Some(volume) = &self.volume else { return Vec::new() };
@@ -271,7 +285,7 @@ impl Site {
             let layers = guests.iter().flat_map(|guest| &guest.chains).flatten();
             let raw: BTreeSet<PathBuf> =
                 layers.filter(|layer| layer.format == Format::Raw).map(|layer| self.resolve(&layer.path)).collect();
-            // The rollback of an image is instant, and platforms call it for each disk.
+            // Platforms roll back each disk by itself, so the rest of the volume is left to the search that commands share.
             let is_in_reach = |path: &PathBuf| self.request.kind != Kind::ImageRollback || dir_of(path) == self.directory;
             let files = Policy::Schedule.walk(&self.directory).flatten().take_while(|file| is_in_reach(&file.path));
             let paths = files.filter(|file| !file.is_named_like_snapshot()).map(|file| file.path);
@@ -282,8 +296,12 @@ impl Site {
             found.into_iter().flatten().for_each(|(base, overlay)| overlays.entry(base).or_default().push(overlay));
             overlays
         });
-        let foreign = all.get(base).into_iter().flatten().filter(|path| !self.all_files.contains(*path));
-        foreign.map(|path| Overlay { path: path.clone(), is_outdated: modified(path) < modified(base) }).collect()
+        let mut overlays = BTreeSet::from_iter(all.get(base).into_iter().flatten().cloned());
+        if self.request.kind == Kind::ImageRollback || self.directory != volume.root {
+            overlays.extend(self.dependents.overlays_on(base));
+        }
+        let foreign = overlays.into_iter().filter(|path| !self.all_files.contains(path));
+        foreign.map(|path| Overlay { is_outdated: modified(&path) < modified(base), path }).collect()
     }
 }
 

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 /// The content for each suffix.
 pub(super) type State = BTreeMap<String, Vec<u8>>;
 
-/// Earlier releases save only the copies beside the disks. Such a copy counts if it is newer, and only root can have put it there.
+/// Earlier releases have saved only the copies beside the disks. Such a copy counts if it is newer, and only root can have put it there.
 pub(super) fn stored_state(store: &JobStore, history: &History, guest: &Description) -> Result<State> {
     let firmware = guest.copies.iter().filter_map(|copy| Some((suffix_of(copy, &guest.definition)?, copy)));
     let mut state = State::new();

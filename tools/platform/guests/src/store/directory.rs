@@ -17,7 +17,7 @@ const STORE: &str = "guests";
 /// Earlier versions of Luna have kept the firmware state here, by the path of the saved definition.
 const EARLIER_STORE: &str = "firmware";
 const MAX_LABEL_CHARS: usize = 50;
-const MAX_LOCK_WAIT: Duration = Duration::from_secs(120);
+const MAX_LOCK_WAIT: Duration = Duration::from_mins(2);
 /// The other suffixes are those of the firmware state.
 pub(crate) const DEFINITION_SUFFIX: &str = "definition";
 

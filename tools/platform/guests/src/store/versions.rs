@@ -4,7 +4,7 @@
 //! copy always follows the guest, and every version goes into the store.
 //!
 //! Invariants:
-//! - A version is durable here before its copy is replaced. The current one is here too, because earlier releases replace it unasked.
+//! - A version is durable here before its copy is replaced. The current one is here too, because the copy can be replaced or lost.
 //! - Routine updates never displace a version that was replaced from elsewhere. Within each of the two groups, the newest versions stay,
 //!   the last ones that were lost entirely, and those of which their successors retained the least.
 //! - Only files that the index lists are deleted, and only after the new version has been written.

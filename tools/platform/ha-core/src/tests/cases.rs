@@ -97,7 +97,7 @@ fn failed_starts_move_on_and_slow_down() {
     world.enter(2, 0, Phase::Ended(Ending::Interrupted(Cause::Crash)));
     world.pass((1 + 2 + 4 + 8 + 16 + 30 + 1) * 60);
     assert_eq!(world.vms[0].attempts, 10);
-    assert!(matches!(condition(&world, 0), Condition::Down(Err(Hindrance::BackingOff { failures: 9, .. }))));
+    std::assert_matches!(condition(&world, 0), Condition::Down(Err(Hindrance::BackingOff { failures: 9, .. })));
 }
 
 fn a_vm_that_has_cost_two_hosts_waits() {

@@ -54,7 +54,7 @@ fn the_reserve_counts_only_hosts_that_can_start_the_vm() {
         assert_eq!(world.cluster.evacuation("0")[0].hosts, Ok(vec!["2"]));
         lose(&mut world, 0);
         assert_eq!((world.runner(0), world.vms[0].attempts), (Some(2), 2));
-        assert!(matches!(world.cluster.evacuation("2")[0].hosts, Err(Hindrance::Refused { .. })));
+        std::assert_matches!(world.cluster.evacuation("2")[0].hosts, Err(Hindrance::Refused { .. }));
     }
 }
 

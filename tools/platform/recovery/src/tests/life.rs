@@ -38,7 +38,7 @@ enum Violation {
 }
 
 fn require(holds: bool, violation: Violation) -> Result<(), Violation> {
-    if holds { Ok(()) } else { Err(violation) }
+    holds.ok_or(violation)
 }
 
 struct Life<'a> {
@@ -239,6 +239,11 @@ fn every_recovery_returns_the_right_vm_and_changes_no_other() {
     for case in kinds.split(' ').chain("DiskTaken NameTaken OtherDisks Overlay SavedMemory UnknownOverlay WrongHost".split(' ')) {
         runs.expect_any(case, |seen| seen.contains(case));
     }
+}
+
+#[test]
+fn a_linked_clone_does_not_return_onto_a_disk_that_another_guest_writes() {
+    assert_eq!(live(134_420_808, None, &mut BTreeSet::new()), Ok(()));
 }
 
 #[test]

@@ -120,6 +120,7 @@ fn overlays_and_templates() {
     const CLONE: Change = |facts| facts.guests.push(Guest { backing_files: ["os".into()].into(), ..guest("clone", &["clone"]) });
     const TEMPLATE: Change =
         |facts| facts.files.push(File { path: "base".into(), role: Role::Borrowed, presence: Presence::Different, ..File::default() });
+    const BASE_WRITER: Change = |facts| facts.guests.push(guest("db", &["base"]));
     const STRAY: Change =
         |facts| facts.references.push(Reference { meant: Some("base".into()), is_rewritable: true, ..Reference::default() });
     check(&[
@@ -143,6 +144,8 @@ fn overlays_and_templates() {
         (&[OVERLAY, ELSEWHERE], "Overlay"),
         (&[ON_TOP, UNCHANGED, CLONE], "ReadByOther"),
         (&[TEMPLATE], "TemplateDiffers"),
+        (&[TEMPLATE, UNCHANGED, BASE_WRITER], "DiskTaken"),
+        (&[TEMPLATE, REGISTRATION, BASE_WRITER], "DiskTaken"),
         (&[STRAY], "Replace Replace Rebase InstallFirmware"),
         (&[STRAY, |facts| facts.references[0].is_rewritable = false], "StrayReference"),
         (&[STRAY, DELETED, NO_REGISTER, |facts| facts.guests.clear(), |facts| facts.request.kind = Kind::View], "Create Create Rebase"),

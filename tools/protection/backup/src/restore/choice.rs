@@ -79,7 +79,7 @@ fn earlier_holder(catalog: &Catalog, set: &BackupSet, at: &str) -> Option<Backup
 
 /// The last name of a guest, after a space. It is empty for a VM without a definition.
 fn name_in_parentheses(set: &BackupSet, owner: Option<GuestNumber>) -> String {
-    set.backups_of(owner).filter_map(Manifest::guest_name).next_back().map(|name| format!(" ({name})")).unwrap_or_default()
+    set.backups_of(owner).filter_map(Manifest::guest_name).next_back().map_or_default(|name| format!(" ({name})"))
 }
 
 impl Choice {

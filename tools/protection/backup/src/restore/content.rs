@@ -6,6 +6,7 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::mounts;
 use luna_client::progress::{self, Progress};
+use luna_client::rights::PRIVATE_MODE;
 use luna_client::snapshots::attribute::{make, path_of};
 use luna_client::snapshots::chunks::{CHUNK_BYTES, Chunk, is_zero, map_in_order};
 use luna_client::snapshots::content_filter::{BaseContent, changed_runs};
@@ -37,7 +38,7 @@ pub(super) fn write(export: &Path, saved: &SavedFile, path: &Path, base: Option<
     let warn = |error: &anyhow::Error| progress::warn(format!("{} is restored as a full copy: {}", escaped(path), one_line(error)));
     let (new, start) = match base.and_then(|base| clone_of(base, path).inspect_err(warn).ok()) {
         Some(clone) => (clone, Start::Clone),
-        None => (hidden_beside(path, 0o600)?, Start::Empty),
+        None => (hidden_beside(path, PRIVATE_MODE)?, Start::Empty),
     };
     write_differences(&Reader::open(export)?, saved.size, &new.file, start)?;
     new.file.set_len(saved.size)?;
@@ -46,8 +47,9 @@ pub(super) fn write(export: &Path, saved: &SavedFile, path: &Path, base: Option<
 }
 
 fn clone_of(base: &Path, path: &Path) -> Result<Unfinished> {
+    luna_client::images::lost_writes::require_none(base)?;
     let source = Source::open(base)?;
-    let new = hidden_beside(path, 0o600)?;
+    let new = hidden_beside(path, PRIVATE_MODE)?;
     source.require_mount_of(new.path())?;
     make(&new.file, MakeAction::Clone(&source.token()?)).with_context(|| format!("cannot clone {}", escaped(base)))?;
     Ok(new)

@@ -5,12 +5,12 @@ use crate::manifest::Manifest;
 use crate::settings::QuotaLimits;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::file_flags::require_unprotected;
 use luna_client::jobs::{JobStore, STORE_DIRECTORY};
 use luna_client::replacement::sync_directory;
+use luna_client::rights::PRIVATE_DIRECTORY_MODE;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::names::dir_of;
-use luna_client::{fstab, mounts, progress};
+use luna_client::{fstab, mounts};
 use rustix::fs::{Mode, OFlags};
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
@@ -50,8 +50,7 @@ impl Destination {
         Ok(Self { path: real.join(absolute.strip_prefix(existing)?).components().collect(), volume })
     }
 
-    /// Notices that it lies on the bare mount point of a volume. `luna setup` makes that immutable, and without the flag, a restore to the
-    /// local disk may be intended.
+    /// Fails if it lies on the bare mount point of a volume. The files would fill the host's own storage, and the mount would hide them.
     pub fn check_mount(&self) -> Result<()> {
         if self.volume.is_some() {
             return Ok(());
@@ -59,9 +58,10 @@ impl Destination {
         for entry in fstab::read().unwrap_or_default() {
             let mount_point = entry.dir.canonicalize().unwrap_or(entry.dir);
             if self.path.starts_with(&mount_point) && mounts::at(&mount_point)?.is_none() {
-                let problem = format!("the volume that /etc/fstab has for {} is not mounted", escaped(&mount_point));
-                ensure!(require_unprotected(nearest_existing(&self.path)).is_ok(), "{problem}; mount it first");
-                progress::warn(format!("{problem}, so the files go to this host's own storage"));
+                bail!(
+                    "the volume that /etc/fstab has for {} is not mounted; mount it first, or choose another --into",
+                    escaped(&mount_point)
+                );
             }
         }
         Ok(())
@@ -98,17 +98,20 @@ impl Destination {
         let missing: Vec<&Path> = self.path.ancestors().take_while(|above| !above.exists()).collect();
         fs::create_dir_all(&self.path).with_context(|| format!("cannot create {}", escaped(&self.path)))?;
         if let Some(rights) = backup.directories.get("") {
-            missing.into_iter().try_for_each(|directory| rights.apply(&open_directory(directory)?))?;
+            missing.into_iter().try_for_each(|directory| rights.give_to(&open_directory(directory)?))?;
         }
         for relative in file.match_indices('/').map(|(end, _)| &file[..end]).filter(|relative| !self.path.join(relative).exists()) {
             let directory = self.path.join(relative);
-            DirBuilder::new().mode(0o700).create(&directory).with_context(|| format!("cannot create {}", escaped(&directory)))?;
+            DirBuilder::new()
+                .mode(PRIVATE_DIRECTORY_MODE)
+                .create(&directory)
+                .with_context(|| format!("cannot create {}", escaped(&directory)))?;
             if self.volume.is_some() && backup.quotas.contains_key(relative) {
                 // A missing quota is reported at the end of the restore.
                 let _ = QuotaLimits::prepare(&directory);
             }
             let opened = open_directory(&directory)?;
-            backup.directories.get(relative).map_or(Ok(()), |rights| rights.apply(&opened))?;
+            backup.directories.get(relative).map_or(Ok(()), |rights| rights.give_to(&opened))?;
             sync_directory(dir_of(&directory))?;
         }
         Ok(())

@@ -1,10 +1,11 @@
 //! Shows a backup to the recovery planner.
 
 use super::choice::Choice;
-use crate::manifest::{Manifest, Rights, SavedFile};
+use crate::manifest::{Manifest, SavedFile};
 use anyhow::Result;
 use luna_client::images::vm::Role;
 use luna_client::images::{HEAD_BYTES, backing_file, rebased_header};
+use luna_client::rights::Rights;
 use luna_export::Reader;
 use luna_guests::owners::Owner;
 use luna_guests::recovery::{CopiedFile, NewVm, Recovery, Site, VmCopy};
@@ -24,12 +25,16 @@ impl Choice {
     /// The same backup with the file names of a new VM as its paths. It is for reading only.
     pub(super) fn renamed(&self, name: &str) -> Self {
         let new_vm = NewVm::new(name, self.backup.files.iter().map(|file| file.path.as_str()));
-        let rename = |file: &SavedFile| SavedFile { path: new_vm.file_names[&file.path].clone(), ..file.clone() };
+        let rename = |file: &SavedFile| SavedFile {
+            path: new_vm.file_names[&file.path].clone(),
+            rights: self.backup.rights_of(file),
+            ..file.clone()
+        };
         let mut backup = Manifest { files: self.backup.files.iter().map(rename).collect(), ..self.backup.clone() };
         backup.links.clear();
         backup.quotas.clear();
         let original = self.backup.disks().find_map(|disk| self.backup.directories.get(disk.path.rsplit_once('/')?.0));
-        backup.directories = [(String::new(), original.copied().unwrap_or(Rights::PUBLIC_DIRECTORY))].into();
+        backup.directories = [(String::new(), original.cloned().unwrap_or_else(|| Rights::of_root(0o755)))].into();
         let mut set = self.set.clone();
         set.backups = vec![backup.clone()];
         Self { set, backup }

@@ -17,10 +17,12 @@ use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::file_flags::require_unprotected;
-use luna_client::images::{links, test_copies};
+use luna_client::images::vm::FileId;
+use luna_client::images::{links, lost_writes, test_copies};
 use luna_client::kubernetes::require_not_moved;
 use luna_client::progress;
 use luna_client::replacement::sync_directory;
+use luna_client::rights::{PRIVATE_MODE, Rights};
 use luna_client::snapshots::attribute::{is_snapshot, make, token};
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::rollback::{keep_content, roll_back};
@@ -109,6 +111,7 @@ impl VmRestore<'_> {
         ensure!(!existing.is_symlink(), "{shown} is a symbolic link; choose another directory with --into");
         ensure!(existing.is_file(), "{shown} exists, but is not a regular file; move it away");
         let is_same = existing.len() == file.size
+            && !lost_writes::is_marked(&path)
             && (qemu_img::is_equal(&self.choice.set.top_of(file), file.chain.len(), &path)?
                 || self.choice.is_only_rebased(file, &self.destination.path)?);
         Ok(if is_same { Presence::Same } else { Presence::Different })
@@ -193,7 +196,7 @@ impl VmRestore<'_> {
         // A test copy must remain easy to delete.
         if self.destination.in_place().is_some() {
             for (file, target) in backup.files.iter().zip(&restored).filter(|(_, target)| target.created || was_begun) {
-                file.settings.apply_flags(&target.path).unwrap_or_else(|error| progress::warn(one_line(&error)));
+                file.settings.apply_flags(&target.path).unwrap_or_else(|error| progress::fall_short(one_line(&error)));
             }
         }
         marks.clear(&restored.iter().map(|target| target.path.as_path()).collect())?;
@@ -215,15 +218,19 @@ impl VmRestore<'_> {
             }
             let new = content::write(&set.top_of(file), file, &target.path, self.sharing.base_of(&target.path)).context(context.clone())?;
             if target.created {
-                publish(new, file, &target.path).context(context)?;
+                publish(new, file, &backup.rights_of(file), &target.path).context(context)?;
                 stamps.renew(&target.path);
             } else {
-                replacements.push((snapshot_of(&new).context(context)?, target));
+                replacements.push((snapshot_of(&new).context(context)?, file, target));
             }
         }
         let occasion = confirm(stamps)?;
-        for (snapshot, target) in replacements {
+        for (snapshot, file, target) in replacements {
             target.kept_as = Some(keep_content(&target.path, &occasion)?);
+            // The rights that the same file has now are the later decision.
+            if file.rights.is_complete() && FileId::of(&target.path)? != file.id {
+                file.rights.impose_on(&target.path)?;
+            }
             roll_back(&target.path, snapshot.path(), &token(snapshot.path())?)?;
         }
         for (link, target) in &backup.links {
@@ -236,9 +243,9 @@ impl VmRestore<'_> {
     }
 }
 
-fn publish(mut new: Unfinished, saved: &SavedFile, path: &Path) -> Result<()> {
+fn publish(mut new: Unfinished, saved: &SavedFile, rights: &Rights, path: &Path) -> Result<()> {
     saved.settings.apply_attributes(&new.file, path);
-    saved.rights.apply(&new.file)?;
+    rights.give_to(&new.file)?;
     new.file.sync_all()?;
     new.rename(path)?;
     sync_directory(dir_of(path))?;
@@ -248,7 +255,7 @@ fn publish(mut new: Unfinished, saved: &SavedFile, path: &Path) -> Result<()> {
 
 /// A rollback to this snapshot replaces an image atomically, keeps its identity and its settings, and fails if any host has it open.
 fn snapshot_of(new: &Unfinished) -> Result<Unfinished> {
-    let snapshot = content::hidden_beside(new.path(), 0o600)?;
+    let snapshot = content::hidden_beside(new.path(), PRIVATE_MODE)?;
     make(&snapshot.file, MakeAction::Snapshot(&token(new.path())?)).context("cannot create a snapshot")?;
     Ok(snapshot)
 }

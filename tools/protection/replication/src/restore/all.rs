@@ -97,7 +97,10 @@ fn restore_together(options: &RestoreOptions, sets: &[Set]) -> Result<Vec<(PathB
     let restore = Restore::open(options, layout, &Vec::from_iter(sets.iter().flat_map(Set::paths)))?;
     let place_images = |set: &Set| {
         if let Some(rival) = set.rival(sets) {
-            bail!(NeedsDecision(format!("{} has the same images; restore the right set by itself", escaped(&rival.directory))));
+            bail!(NeedsDecision(format!(
+                "{} has the same images; compare their recovery points with 'luna replica list', and fail over to the right set by itself",
+                escaped(&rival.directory)
+            )));
         }
         if options.replace && !options.allows.new_paths && !options.is_test() {
             require_known_images(options, &set.directory)?;

@@ -6,6 +6,7 @@ use crate::rules::manifest::Image;
 use crate::store::{Store, split_at_existing};
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::{escaped, lossy_optional_path, lossy_path};
+use luna_client::rights::{PRIVATE_DIRECTORY_MODE, Rights};
 use luna_client::snapshots::changes::is_unchanged;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::new_file::{self, NewFile, NewKind, make_durable};
@@ -17,9 +18,9 @@ use luna_guests::recovery::{CopiedFile, NewVm, Recovery, Site, VmCopy, read_head
 use luna_recovery::{self as planner, Presence};
 use std::rc::Rc;
 use std::{
-    fs::{File, Permissions},
+    fs::{DirBuilder, File},
     io::ErrorKind,
-    os::unix::fs::PermissionsExt,
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -72,7 +73,7 @@ pub enum Action {
     Unchanged,
 }
 
-/// What happens to one image. The serialized names are keys of `luna restore --json`.
+/// What happens to one image. The serialized names are keys of `luna replica failover --json`.
 #[derive(serde::Serialize)]
 pub struct RestoredImage {
     /// Where the image is restored to.
@@ -86,16 +87,27 @@ pub struct RestoredImage {
     #[serde(skip)]
     snapshot: PathBuf,
     #[serde(skip)]
-    mode: u32,
+    rights: Rights,
     #[serde(skip)]
-    directory_mode: Option<u32>,
+    directory_rights: Option<Rights>,
+    /// The sender has recorded the rights, so a replaced image is closed to all others.
+    #[serde(skip)]
+    imposes_rights: bool,
 }
 
 impl RestoredImage {
     /// A clone of a file that is in no recovery point.
     pub(super) fn clone_of(original: PathBuf, image: PathBuf) -> Result<Self> {
-        let mode = original.metadata()?.permissions().mode();
-        Ok(Self { image, action: Action::Created, kept_as: None, snapshot: original, mode, directory_mode: None })
+        let rights = Rights::of(&original)?.within_mode(0o666);
+        Ok(Self {
+            image,
+            action: Action::Created,
+            kept_as: None,
+            snapshot: original,
+            rights,
+            directory_rights: None,
+            imposes_rights: false,
+        })
     }
 }
 
@@ -170,7 +182,15 @@ pub(super) fn compare_image(layout: Layout<'_>, store: &Store, point: &Point, en
             if is_unchanged(file, &image)? { Action::Unchanged } else { Action::Replaced }
         }
     };
-    Ok(RestoredImage { snapshot, image, mode: entry.mode, directory_mode: entry.directory_mode, action, kept_as: None })
+    Ok(RestoredImage {
+        snapshot,
+        image,
+        rights: entry.rights(),
+        directory_rights: entry.directory_rights(),
+        imposes_rights: entry.rights.is_some(),
+        action,
+        kept_as: None,
+    })
 }
 
 pub(super) fn destination(layout: Layout<'_>, store: &Store, entry: &Image) -> Result<PathBuf> {
@@ -206,15 +226,20 @@ pub(super) fn apply(steps: &mut [RestoredImage], occasion: &str) -> Result<()> {
         let directory = dir_of(&step.image);
         match step.action {
             Action::Created => {
-                create_directory(directory, step.directory_mode).with_context(|| format!("cannot create {}", escaped(directory)))?;
+                create_directory(directory, step.directory_rights.as_ref())
+                    .with_context(|| format!("cannot create {}", escaped(directory)))?;
                 let mut file = NewFile::create(NewKind::Clone, &snapshot, step.image.clone())?;
                 file.fill(&snapshot)?;
-                // No image is a program.
-                file.set_mode(step.mode & 0o666)?;
+                step.rights.give_to(file.file()).with_context(|| format!("cannot create {}", escaped(&step.image)))?;
                 file.publish()?;
                 NewFile::keep([file]);
             }
-            Action::Replaced => roll_back(&step.image, &step.snapshot, &snapshot.token()?)?,
+            Action::Replaced => {
+                if step.imposes_rights {
+                    step.rights.impose_on(&step.image)?;
+                }
+                roll_back(&step.image, &step.snapshot, &snapshot.token()?)?;
+            }
             Action::Unchanged => {}
         }
     }
@@ -222,13 +247,12 @@ pub(super) fn apply(steps: &mut [RestoredImage], occasion: &str) -> Result<()> {
     steps.last().map_or(Ok(()), |step| make_durable(&step.image))
 }
 
-/// An existing directory keeps its permissions. Those of a new one do not depend on the umask, because QEMU must be able to enter it. The other
-/// site cannot make it writable for everybody.
-pub(super) fn create_directory(directory: &Path, mode: Option<u32>) -> std::io::Result<()> {
-    if directory.is_dir() || directory.as_os_str().is_empty() {
+/// An existing directory keeps its permissions. Those of a new one do not depend on the umask, because QEMU must be able to enter it.
+pub(super) fn create_directory(directory: &Path, rights: Option<&Rights>) -> std::io::Result<()> {
+    if directory.is_dir() || directory.is_empty() {
         return Ok(());
     }
     create_directory(dir_of(directory), None)?;
-    std::fs::create_dir_all(directory)?;
-    std::fs::set_permissions(directory, Permissions::from_mode(mode.unwrap_or(0o755) & 0o775 | 0o700))
+    DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY_MODE).create(directory)?;
+    rights.unwrap_or(&Rights::of_caller(0o755)).give_to(&File::open(directory)?)
 }

@@ -75,7 +75,7 @@ fn warn_of_earlier_guest(store: &Store, points: &[Point], point: &Point) {
     let mut guests = guests_of(store, points);
     guests.pop();
     if let Some(earlier) = guests.iter().find(|guest| guest.has(point)) {
-        let name = earlier.description.as_ref().map(|guest| format!(" ({})", guest.title())).unwrap_or_default();
+        let name = earlier.description.as_ref().map_or_default(|guest| format!(" ({})", guest.title()));
         progress::warn(format!("the recovery point {} is of an earlier guest{name} than the newest one", point.name()));
     }
 }
@@ -131,7 +131,7 @@ impl<'a> Restore<'a> {
         if let Some(state) = state {
             placed.take_over(&lock, state)?;
         } else if let Some(directory) = layout.test_directory() {
-            create_directory(directory, point.manifest.disks().find_map(|disk| disk.directory_mode))?;
+            create_directory(directory, point.manifest.disks().find_map(|disk| disk.directory_rights()).as_ref())?;
             test_copies::mark(directory)?;
             apply(&mut placed.images, point.name())?;
         }

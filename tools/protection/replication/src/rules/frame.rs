@@ -160,13 +160,13 @@ mod tests {
             assert!(frames.len() < 3 && intact.starts_with(&frames) && matches!(error, Error::Damaged(_)), "bit {bit}");
         }
         let repeated = [&stream[..], &stream[GREETING_BYTES..]].concat();
-        assert!(matches!(read_all(&repeated), (frames, Error::Damaged(_)) if frames == intact));
+        std::assert_matches!(read_all(&repeated), (frames, Error::Damaged(_)) if frames == intact);
     }
 
     #[test]
     fn a_foreign_greeting_is_quoted() {
-        assert!(matches!(read_all(b"Welcome\nluna-send").1, Error::Greeting(text) if text == "Welcome"));
-        assert!(matches!(read_all(b"luna-send\x02\x03\0\0\0\0\0").1, Error::Version(2)));
-        assert!(matches!(read_all(b"").1, Error::Closed));
+        std::assert_matches!(read_all(b"Welcome\nluna-send").1, Error::Greeting(text) if text == "Welcome");
+        std::assert_matches!(read_all(b"luna-send\x02\x03\0\0\0\0\0").1, Error::Version(2));
+        std::assert_matches!(read_all(b"").1, Error::Closed);
     }
 }

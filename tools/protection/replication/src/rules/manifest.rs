@@ -4,6 +4,7 @@ use crate::rules::error::{Error, from_json, require};
 use crate::rules::primary::{MAX_COUNTER, Order, Primary, is_id};
 use luna_client::images::has_image_extension;
 use luna_client::images::vm::FileId;
+use luna_client::rights::Rights;
 use luna_format::image::MIN_IMAGE_BYTES;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,11 +68,17 @@ pub struct Image {
     pub path: String,
     /// In bytes.
     pub size: u64,
-    /// The permissions.
+    /// The permissions, for a site that does not apply `rights`.
     pub mode: u32,
     /// The permissions of its directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directory_mode: Option<u32>,
+    /// Who may use it. Releases before 0.8.0 do not record that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rights: Option<Rights>,
+    /// Likewise for its directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory_rights: Option<Rights>,
     /// Its identity on the volume of the site that took the recovery point.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<FileId>,
@@ -89,6 +96,18 @@ impl Image {
     /// Its name if another image of the set has the same file name, as the disks of OpenNebula do.
     pub fn qualified_name(&self) -> String {
         format!("{}-{}", &luna_client::jobs::short_hash(&[&self.path])[..8], self.file_name())
+    }
+
+    /// Who may use a copy. No image is a program.
+    pub fn rights(&self) -> Rights {
+        let from_modes = || Rights::of_bare_mode(self.mode).behind(self.directory_mode.map(Rights::of_bare_mode));
+        self.rights.clone().unwrap_or_else(from_modes).within_mode(0o666)
+    }
+
+    /// Who may use the directory of a copy. The other site cannot make it writable for everybody.
+    pub fn directory_rights(&self) -> Option<Rights> {
+        let rights = self.directory_rights.clone().or(self.directory_mode.map(|mode| Rights::of_bare_mode(mode | 0o700)))?;
+        Some(if rights.mode() & 0o002 == 0 { rights } else { rights.within_mode(0o775) })
     }
 
     /// Whether it is a disk image, rather than a file such as the VM's configuration.

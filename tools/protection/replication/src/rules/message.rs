@@ -27,7 +27,7 @@ pub struct Position {
     pub offset: u64,
 }
 
-/// One bit for each checksum of a message, or for each block of a MiB.
+/// One bit for each checksum of a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bitmap([u8; MAX_CHECKSUMS / 8]);
 
@@ -68,8 +68,7 @@ pub struct Hello {
     /// The silence after which the link counts as broken.
     pub timeout_ms: u64,
     /// The sender's clock.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub time_ms: Option<i64>,
+    pub time_ms: i64,
 }
 
 /// Identifies a recovery point.
@@ -90,9 +89,8 @@ pub struct Inventory {
     pub partial: Option<PointId>,
     /// The paths of the images in its newest recovery point.
     pub images: Vec<String>,
-    /// Release 0.2.0 does not send this.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub site: Option<Site>,
+    /// Its condition.
+    pub site: Site,
 }
 
 /// The condition of the receiving site.
@@ -126,7 +124,7 @@ pub struct Begin {
     pub manifest: String,
     /// For each image, the recovery point against which the sender can tell the changes.
     pub bases: Vec<Option<String>>,
-    /// For each image, what can take the place of a missing base. A receiver that ignores this gets all data.
+    /// For each image, what can take the place of a missing base.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ancestors: Vec<Option<Ancestor>>,
 }
@@ -150,7 +148,7 @@ pub struct Ready {
     pub methods: Vec<Method>,
     /// The receiver has everything before it.
     pub start: Position,
-    /// Those of the manifest's needs that the receiving site does not have. Release 0.2.0 does not tell.
+    /// Those of the manifest's needs that the receiving site does not have. A stored checkpoint has `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lacking: Option<Vec<String>>,
 }
@@ -196,7 +194,6 @@ pub enum Message<Bytes = Vec<u8>> {
     Ready(Ready),
     Data { at: Position, bytes: Bytes },
     Zero { at: Position, length: u64 },
-    Patch { at: Position, changed: Bitmap, block_count: u64, bytes: Bytes },
     Checksums { at: Position, checksums: Vec<[u8; 32]> },
     Wanted { at: Position, bits: Bitmap },
     Progress(Position),
@@ -221,9 +218,6 @@ impl<Bytes: AsRef<[u8]>> Message<Bytes> {
             Self::Wanted { at, bits } => writer.write(8, &[&position(at), &bits.0]),
             Self::Progress(at) => writer.write(9, &[&position(at)]),
             Self::End { writes } => writer.write(10, &[&writes.to_le_bytes()]),
-            Self::Patch { at, changed, block_count, bytes } => {
-                writer.write(14, &[&position(at), &block_count.to_le_bytes(), &changed.0, bytes.as_ref()])
-            }
             Self::Done => writer.write(11, &[]),
             Self::Keepalive => writer.write(12, &[]),
             Self::Refusal(refusal) => writer.write(13, &[&serde_json::to_vec(refusal)?]),
@@ -240,7 +234,7 @@ impl Message {
             2 => Self::Inventory(from_json(&payload, MAX_JSON_BYTES)?),
             3 => Self::Begin(from_json(&payload, MAX_JSON_BYTES)?),
             4 => Self::Ready(from_json(&payload, MAX_JSON_BYTES)?),
-            5..=9 | 14 => {
+            5..=9 => {
                 let image = u64::from_le_bytes(field(payload.get(..8))?);
                 let offset = u64::from_le_bytes(field(payload.get(8..POSITION_BYTES))?);
                 require(image < MAX_IMAGES as u64, "a position is in an image that does not exist")?;
@@ -266,11 +260,6 @@ impl Message {
             6 => Self::Zero { at, length: u64::from_le_bytes(field(Some(&rest))?) },
             7 => Self::Checksums { at, checksums: rest.chunks(32).map(|sum| field(Some(sum))).collect::<Result<_, _>>()? },
             8 => Self::Wanted { at, bits: Bitmap(field(Some(&rest))?) },
-            14 => {
-                let block_count = u64::from_le_bytes(field(rest.get(..8))?);
-                let changed = Bitmap(field(rest.get(8..40))?);
-                Self::Patch { at, changed, block_count, bytes: rest[40..].to_vec() }
-            }
             _ => Self::Progress(at),
         })
     }
@@ -289,7 +278,7 @@ impl Message {
                 require(TIMEOUTS_MS.contains(&hello.timeout_ms), "the timeout is out of range")
             }
             Self::Inventory(inventory) => {
-                require(inventory.site.as_ref().is_none_or(|site| is_id(&site.volume)), "the receiver's identity is invalid")?;
+                require(is_id(&inventory.site.volume), "the receiver's identity is invalid")?;
                 require(inventory.points.len() <= MAX_POINTS && inventory.images.len() <= MAX_IMAGES, "the inventory is too long")
             }
             Self::Begin(begin) => require(begin.bases.iter().flatten().all(|base| is_point_name(base)), "the name of a base is invalid"),

@@ -103,7 +103,7 @@ pub struct SetState {
     pub sequence: u64,
     /// See [`Role::Superseded`].
     pub successor: Option<Primary>,
-    /// `luna restore` has begun, and has not finished.
+    /// A failover has begun, and has not finished.
     pub is_restoring: bool,
     /// How many days of received recovery points this site keeps.
     pub keep_days: u32,
@@ -201,7 +201,7 @@ impl SetState {
         }
     }
 
-    /// `luna restore` begins on `site`, whose epoch is ignored.
+    /// A failover begins on `site`, whose epoch is ignored.
     pub fn begin_restore(&mut self, site: Primary) {
         if let Some(successor) = &self.successor {
             // A tie, so that an administrator decides if that site returns.

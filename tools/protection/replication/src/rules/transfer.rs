@@ -37,15 +37,6 @@ impl Transfer {
         match message {
             Message::Data { at, bytes } => self.admit_write(*at, bytes.len() as u64),
             Message::Zero { at, length } => self.admit_write(*at, *length),
-            Message::Patch { at, changed, block_count, bytes } => {
-                let is_in_range =
-                    *block_count <= CHECKSUM_SPAN_BYTES / BLOCK_BYTES && changed.ones().all(|block| (block as u64) < *block_count);
-                require(
-                    is_in_range && changed.ones().count() as u64 * BLOCK_BYTES == bytes.len() as u64,
-                    "a patch does not match its bitmap",
-                )?;
-                self.admit_write(*at, block_count * BLOCK_BYTES)
-            }
             Message::Progress(at) => self.advance(*at),
             Message::Checksums { at, checksums } => {
                 self.require_boundary(*at)?;
@@ -101,13 +92,6 @@ mod tests {
             messages.iter().all(|message| transfer.admit(message).is_ok())
         };
         assert!(is_admitted(&[zero(0, 0, 4096), zero(0, 8192, 1808), checksums(1, 0, 2), zero(1, 0, 4096), Message::End { writes: 3 }]));
-        let patch = |block_count, length| Message::Patch {
-            at: at(1, 0),
-            changed: [false, true].into_iter().collect(),
-            block_count,
-            bytes: vec![0; length],
-        };
-        assert!(is_admitted(&[patch(2, 4096)]));
         for messages in [
             &[zero(2, 0, 4096)][..],
             &[zero(0, 8192, 4096)],
@@ -122,9 +106,6 @@ mod tests {
             &[checksums(1, 0, 1), checksums(1, 0, 1)],
             &[zero(0, 0, 4096), Message::End { writes: 2 }],
             &[Message::Done],
-            &[patch(2, 0)],
-            &[patch(1, 4096)],
-            &[patch(257, 4096)],
         ] {
             assert!(!is_admitted(messages), "{messages:?}");
         }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an attempt that has got the send lock and then fails closes the connection, and makes the next target the current one.
 
-use super::events::{Delivered, Event, NextStep};
+use super::events::{Delivered, Event};
 use super::options::SendOptions;
 use crate::catalog::{Catalog, read_state, require_no_sets_below};
 use crate::connection::Connection;
@@ -20,7 +20,6 @@ use crate::store::{SEND_LOCK, Store};
 use anyhow::{Error, Result, anyhow, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -53,12 +52,12 @@ fn after_refusal(reason: Reason, claim: Claim) -> AfterRefusal {
     }
 }
 
-/// Makes the attempts of a single run or of a service.
+/// Makes the attempts of a run.
 pub(super) struct Sender<'a> {
     pub(super) settings: &'a SendOptions,
     on_event: &'a dyn Fn(Event<'_>),
     /// The replica directory on this volume.
-    pub(super) directory: &'a Path,
+    directory: &'a Path,
     options: Options,
     catalog: Catalog,
     connection: Option<Connection>,
@@ -104,6 +103,9 @@ impl<'a> Sender<'a> {
             // Monitoring is not worth hiding the first error for.
             let _ = note_if_all_are_gone(self.directory);
         })?;
+        if matches!(self.subject, Subject::Files) && !self.settings.ignores_overlays {
+            selection.require_newest_layers()?;
+        }
         selection.follows_directories = self.follows_directories;
         Ok(selection)
     }
@@ -113,7 +115,7 @@ impl<'a> Sender<'a> {
         let selection = self.select()?;
         let store = Store::create(self.directory)?;
         require_no_sets_below(&store)?;
-        // The service of another VM would stand by forever, and never reach the check against the target.
+        // The set of another VM must be refused before a round changes its state or its status.
         let points = self.catalog.points(&store)?;
         if !self.settings.claims
             && let Some(newest) = points.last()
@@ -128,27 +130,9 @@ impl<'a> Sender<'a> {
         Ok(store)
     }
 
-    pub(super) fn disconnect(&mut self) {
-        self.connection = None;
-    }
-
-    /// Tells the caller of a failure after which the sender continues.
-    pub(super) fn report_failure(&self, error: &Error, next: NextStep) {
-        (self.on_event)(Event::Failed(error, next));
-    }
-
-    /// Pauses replication if the source is nearly full, unless another process is sending. A pause is returned as an error.
-    pub(super) fn pause_if_short_of_space(&mut self) -> Result<()> {
-        let images = &self.settings.images;
-        require_lun_of(&images[0], None)?;
-        let store = Store::open(self.directory)?;
-        if !SourceSpace::measure(&store, images)?.space.allows_replication()
-            && let Some(_turn) = store.try_lock(SEND_LOCK)?
-        {
-            let selection = Selection::find(images, &self.subject, self.directory)?;
-            Round { store: &store, catalog: &mut self.catalog, selection: &selection, options: self.options }.prepare()?;
-        }
-        Ok(())
+    /// Tells the caller of a failure after which the next target is tried.
+    pub(super) fn report_failure(&self, error: &Error) {
+        (self.on_event)(Event::Failed(error));
     }
 
     /// Waits for the send lock, runs a round with the current target, and records the result for `luna status`.
@@ -175,7 +159,7 @@ impl<'a> Sender<'a> {
                 self.warn_of_concerns(store);
             }
             Err(_) => {
-                self.disconnect();
+                self.connection = None;
                 self.target = (self.target + 1) % self.settings.targets.len();
             }
         }
@@ -189,7 +173,7 @@ impl<'a> Sender<'a> {
         }
         let prepared = Round { store, catalog: &mut self.catalog, selection: &selection, options: self.options }.prepare();
         if self.settings.interval.is_some() {
-            // A first copy can take days, and must be known to be late if the service stops in the middle of it.
+            // A first copy can take days, and must be known to be late if the policy's service stops in the middle of it.
             self.record(store, |status| status.has_ended = false);
         }
         prepared?;
@@ -251,7 +235,7 @@ impl<'a> Sender<'a> {
         }
     }
 
-    pub(super) fn warn_once(&mut self, warning: String) {
+    fn warn_once(&mut self, warning: String) {
         if !self.warnings.contains(&warning) {
             progress::notice(&warning);
             self.warnings.insert(warning);

@@ -2,23 +2,13 @@
 
 use crate::list::RecoveryPoint;
 use crate::upload::Counts;
-use std::time::Duration;
 
 /// The end of an attempt to send.
 pub enum Event<'a> {
     /// The other site has stored a recovery point.
     Delivered(Delivered),
-    /// The attempt has failed, and another one follows. A final error is returned instead.
-    Failed(&'a anyhow::Error, NextStep),
-}
-
-/// How the sender continues after a failure.
-#[derive(Clone, Copy, Debug)]
-pub enum NextStep {
-    /// It tries another host of the other site immediately.
-    NextTarget,
-    /// It waits this long.
-    RetryAfter(Duration),
+    /// The attempt has failed, and the next target is tried. A final error is returned instead.
+    Failed(&'a anyhow::Error),
 }
 
 /// A finished transfer.

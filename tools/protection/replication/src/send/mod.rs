@@ -1,41 +1,34 @@
-//! The sending site: when to send, to which host, and when to retry.
+//! The sending site: one run, which delivers the present content of the images to any host of the other site.
 //!
 //! - A **recovery point** has snapshots of all images of one VM at one instant. The **replica directory** lists them on each site.
 //! - A **target** is a host of the other site. Any of them can receive, so the sender moves on to the next one after a failure.
 //! - A **round** transfers one recovery point (the module `round`). If an earlier round was interrupted, it finishes that older recovery
 //!   point, which is then called **resumed**.
 //! - An **attempt** is a round with the current target. It holds the **send lock**, which admits one transfer for each replica directory.
-//! - A **single run** makes attempts until it has delivered a new recovery point, or has tried each target.
-//! - A **service** makes an attempt once per interval, and retries without end. It may run on every host: the one with the **service
-//!   lock** sends, and the others stand by. It **yields** that lock to a host that is **better placed**, because the VM runs there.
-//! - A failure **needs a decision** if no retry can cure it, as when the other site has become the primary one. It ends a service too.
+//! - A **run** makes attempts until it has delivered a new recovery point, or has tried each target.
+//! - A failure **needs a decision** if no retry can cure it, as when the other site has become the primary one.
 //!
 //! | module | job |
 //! |---|---|
 //! | `options`, `events` | what the caller asks for, and what it is told |
 //! | `attempt` | makes one attempt, and keeps the connection between attempts |
-//! | `once` | the states of a single run, and the loop that performs them |
-//! | `service_state` | the states of a service and its pauses, as a pure state machine |
-//! | `service` | performs those states |
+//! | `once` | the loop of a run |
 
 mod attempt;
 mod events;
 mod once;
 mod options;
-mod service;
-mod service_state;
 
 pub use super::connection::Target;
 use super::images::Subject;
 pub use super::upload::Counts;
 use anyhow::Result;
 use attempt::Sender;
-pub use events::{Delivered, Event, NextStep};
+pub use events::{Delivered, Event};
 use luna_client::lun_check::require_lun_of;
 pub use options::SendOptions;
 
-/// Sends a recovery point of the images. With an interval, it keeps sending, and returns only for wrong options or a
-/// [`NeedsDecision`](crate::decision::NeedsDecision).
+/// Sends a recovery point of the images. Each target is tried once.
 pub fn send(settings: &SendOptions, on_event: &dyn Fn(Event<'_>)) -> Result<()> {
     let mut sender = Sender::new(settings, on_event)?;
     require_lun_of(&settings.images[0], None)?;
@@ -43,13 +36,7 @@ pub fn send(settings: &SendOptions, on_event: &dyn Fn(Event<'_>)) -> Result<()> 
         luna_client::vms::selection::require_unambiguous_path(path)?;
     }
     sender.subject = Subject::of_arguments(&settings.images);
-    match settings.interval {
-        Some(interval) => {
-            luna_client::lock_urgency::declare_unattended();
-            service::run(&mut sender, interval)
-        }
-        None => once::run(&mut sender),
-    }
+    once::run(&mut sender)
 }
 
 /// One round for the VM of a policy. Each target is tried once, and the snapshots are taken on the calling thread. With an interval, which

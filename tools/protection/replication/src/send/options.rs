@@ -4,7 +4,7 @@ use crate::connection::Target;
 use crate::link::DEFAULT_TIMEOUT;
 use std::{path::PathBuf, time::Duration};
 
-/// What to replicate, where to, and how often.
+/// What to replicate, and where to.
 #[derive(Clone, Debug)]
 pub struct SendOptions {
     /// The images of one VM, directories with them, or its [source](luna_client::vms).
@@ -13,7 +13,7 @@ pub struct SendOptions {
     pub targets: Vec<Target>,
     /// The replica directory on this volume. By default, it has the same path as on the first target.
     pub directory: Option<PathBuf>,
-    /// `None` sends a single recovery point.
+    /// How often the policy repeats the run. Both sites record that, and report the set if it is late.
     pub interval: Option<Duration>,
     /// The retention on the other site. `None` leaves it unchanged.
     pub keep_days: Option<u32>,
@@ -23,6 +23,8 @@ pub struct SendOptions {
     pub checks: bool,
     /// Become the primary site, even if the other one has newer data.
     pub claims: bool,
+    /// Named images are accepted even if an overlay has superseded them.
+    pub ignores_overlays: bool,
     /// The disks that have left the set are gone on purpose.
     pub acknowledges: bool,
     /// The last round of a planned failover: it refuses images that are in use, and gives up the primary role.
@@ -42,6 +44,7 @@ impl Default for SendOptions {
             via: None,
             checks: false,
             claims: false,
+            ignores_overlays: false,
             acknowledges: false,
             is_final: false,
             timeout: DEFAULT_TIMEOUT,

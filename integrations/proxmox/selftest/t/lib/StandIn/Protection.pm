@@ -65,6 +65,7 @@ sub run {
 
     return protect(@args) if $command eq 'protect';
     my $name = "$command " . shift(@args);
+    return '' if $name eq 'backup init';
     return back_up(StandIn::parse('to', @args)) if $name eq 'backup run';
     return restore(@args) if $name eq 'vm restore';
     die "error: unrecognized subcommand '$name'\n" if $name ne 'vm rollback';

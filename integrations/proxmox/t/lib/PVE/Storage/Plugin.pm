@@ -60,6 +60,14 @@ sub path {
     return $class->filesystem_path($scfg, $volname, $snapname);
 }
 
+# As in pve-storage, where it runs qemu-img, it dies for a file that cannot be read, and list_images passes that error on.
+sub file_size_info {
+    my ($path) = @_;
+
+    open(my $file, '<', $path) or die "qemu-img: Could not open '$path': $!\n";
+    return -s $file;
+}
+
 sub list_images {
     my ($class, $storeid, $scfg, $vmid) = @_;
 
@@ -68,7 +76,7 @@ sub list_images {
     for my $path (glob($class->get_subdir($scfg, 'images') . '/*/*')) {
         my ($volname, $owner, $format) = $path =~ m!/((\d+)/[^/]+\.(\w+))$! or next;
         next if !$formats->{$format} || ($vmid && $vmid ne $owner);
-        push @found, { volid => "$storeid:$volname", vmid => $owner, size => -s $path };
+        push @found, { volid => "$storeid:$volname", vmid => $owner, size => scalar(file_size_info($path)) };
     }
     return \@found;
 }

@@ -232,7 +232,7 @@ impl Data {
         if v.contains(&size) && fits {
             return Ok(());
         }
-        let history = self.files.get(&file).map(|c| c.size.history(&self.operations)).unwrap_or_default();
+        let history = self.files.get(&file).map_or_default(|c| c.size.history(&self.operations));
         Err(format!("data: the size of {file:?} is {size}; it may be {v:?}; {history}"))
     }
 

@@ -109,7 +109,7 @@ impl Register {
     /// The operations on this register, for an error message.
     pub(super) fn history(&self, operations: &BTreeMap<u64, Operation>) -> String {
         let line = |(e, id): &(Effect, u64)| {
-            operations.get(id).map_or(String::new(), |d| {
+            operations.get(id).map_or_default(|d| {
                 format!("{id} {e:?} by {:?} {:?} {}..{} batch {} stable {}", d.who, d.state, d.start, d.end as i64, d.seq, d.stable)
             })
         };

@@ -127,5 +127,5 @@ fn digest(algorithm: Algorithm, chunks: &[Member]) -> std::io::Result<String> {
     }
     let mut digest = vec![0; hasher.output_size()];
     hasher.finalize_into_reset(&mut digest).map_err(|error| std::io::Error::other(error.to_string()))?;
-    Ok(digest.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat())
+    Ok(hex::encode(digest))
 }

@@ -56,7 +56,7 @@ impl Layer {
         }
         let source = Source {
             has_declared_parent: disk.declared.parent.is_some(),
-            has_declared_child: package.child_of(disk).is_some(),
+            accepts_newer_files: options.ignores_overlays || package.child_of(disk).is_some(),
             ..Source::of_member(&member, &options.allow)?
         };
         let image = Image::inspect(&source, format)?;

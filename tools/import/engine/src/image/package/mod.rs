@@ -21,8 +21,9 @@ use super::{
     },
     convert::NewImage,
     destination::Destination,
+    newer::{OVERRIDE, newer_in},
 };
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use catalog::Disk;
 use layer::Layer;
 use luna_client::progress::warn;
@@ -37,6 +38,9 @@ const MAX_LISTED_DISKS: usize = 64;
 /// Imports the selected disks of `package`.
 pub(super) fn import(package: &Package, options: &ImageOptions, destination: &Destination<'_>) -> Result<()> {
     let disks = select(package, destination)?;
+    if !options.ignores_overlays {
+        require_newest(package, &disks)?;
+    }
     require_free_names(package, &disks, destination, options.force)?;
     let mut images = Vec::new();
     for disk in &disks {
@@ -51,6 +55,24 @@ pub(super) fn import(package: &Package, options: &ImageOptions, destination: &De
     for (disk, new) in disks.into_iter().zip(images) {
         warn_about(package, disk, new.bytes());
         new.publish(destination.report)?;
+    }
+    Ok(())
+}
+
+/// Fails if a disk is selected without the one that holds its later changes. An archive without a descriptor shows that only by the names.
+fn require_newest(package: &Package, selected: &[&Disk]) -> Result<()> {
+    let is_selected = |disk: &Disk| selected.iter().any(|other| std::ptr::eq(*other, disk));
+    for disk in selected {
+        let name = disk.name();
+        let is_above = |other: &&Disk| {
+            catalog::chain(&package.disks, other).iter().skip(1).any(|parent| std::ptr::eq(*parent, *disk))
+                || newer_in(&other.name(), &name.replace("-flat.vmdk", ".vmdk")).is_some()
+        };
+        let above = Vec::from_iter(package.disks.iter().filter(is_above));
+        let newest = above.iter().rfind(|other| package.child_of(other).is_none());
+        if let Some(newest) = newest.filter(|_| !above.iter().any(|other| is_selected(other))).map(|newest| newest.name()) {
+            bail!("{name} is the parent of {newest}, and lacks its changes; import that disk. {OVERRIDE}");
+        }
     }
     Ok(())
 }

@@ -17,11 +17,10 @@ use crate::image::neighbors;
 use anyhow::{Result, bail};
 use luna_client::escape::escaped;
 use luna_client::progress::warn;
-use luna_descriptors::{vmdk::without_utf16, xml};
+use luna_client::snapshots::names::dir_of;
+use luna_descriptors::{text, xml};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ffi::OsStr,
-    os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
 
@@ -43,7 +42,7 @@ pub(in super::super) fn descriptor_in(dir: &Path) -> Result<PathBuf> {
     match &descriptors_in(dir)[..] {
         [only] => Ok(only.clone()),
         [] => {
-            let found = neighbors::listed(&neighbors::sources_in(dir)).map(|files| format!(": {files}")).unwrap_or_default();
+            let found = neighbors::listed(&neighbors::sources_in(dir)).map_or_default(|files| format!(": {files}"));
             bail!("{} is a directory without an .ovf file; specify the disk image in it{found}", escaped(dir))
         }
         _ => bail!("{} is a directory with several .ovf files; specify one of them", escaped(dir)),
@@ -52,7 +51,7 @@ pub(in super::super) fn descriptor_in(dir: &Path) -> Result<PathBuf> {
 
 /// The absolute paths of the file `typed`: first that in the directory as typed, then that of the target of a symbolic link.
 pub(in super::super) fn locations(typed: &Path) -> Vec<PathBuf> {
-    let dir = typed.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = dir_of(typed);
     let as_typed = dir.canonicalize().map(|dir| dir.join(typed.file_name().unwrap_or_default()));
     let mut paths: Vec<PathBuf> = [as_typed, typed.canonicalize()].into_iter().flatten().collect();
     paths.dedup();
@@ -103,7 +102,7 @@ pub(in super::super) fn describing(image: &Member, paths: &[PathBuf], options: &
 /// Whether the damaged `descriptor` contains the relative path `path` as the end of an attribute.
 fn mentions(descriptor: &Member, path: &Path) -> bool {
     let bytes = descriptor.head(xml::MAX_BYTES as usize).unwrap_or_default();
-    let text = percent_decoded(Path::new(OsStr::from_bytes(&without_utf16(&bytes)))).to_string_lossy().to_lowercase();
+    let text = percent_decoded(Path::new(&text::decode(&bytes).text)).to_string_lossy().to_lowercase();
     let text = text.replace("&amp;", "&").replace('\\', "/");
     let dir = path.parent().unwrap_or(path).to_string_lossy().to_lowercase();
     spellings(&without_gz(path)).iter().any(|name| {

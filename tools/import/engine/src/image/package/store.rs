@@ -13,6 +13,7 @@ use super::{
 };
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
+use percent_encoding::percent_decode;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
@@ -50,16 +51,7 @@ pub(super) fn spellings(path: &Path) -> BTreeSet<String> {
 }
 
 pub(super) fn percent_decoded(name: &Path) -> PathBuf {
-    let mut parts = name.as_os_str().as_bytes().split(|byte| *byte == b'%');
-    let mut bytes = parts.next().unwrap_or_default().to_vec();
-    for part in parts {
-        let digits = part.get(..2).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
-        match digits.and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()).filter(|byte| *byte != 0) {
-            Some(byte) => bytes.extend([&[byte], &part[2..]].concat()),
-            None => bytes.extend([b"%", part].concat()),
-        }
-    }
-    OsString::from_vec(bytes).into()
+    OsString::from_vec(percent_decode(name.as_os_str().as_bytes()).collect()).into()
 }
 
 /// The name of a chunk: `web.vmdk.000000001`.

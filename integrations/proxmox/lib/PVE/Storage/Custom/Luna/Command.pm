@@ -9,7 +9,7 @@ use Exporter qw(import);
 
 use PVE::Tools qw(run_command);
 
-our @EXPORT_OK = qw(luna is_too_old);
+our @EXPORT_OK = qw(luna);
 
 # Where luna may be installed. Tests replace the list.
 our @PROGRAMS = qw(/usr/sbin/luna /usr/local/sbin/luna);
@@ -26,13 +26,6 @@ sub luna {
     die($message || $@) if $@;
     warn $message if $message;
     return;
-}
-
-# Whether this error of luna() means that the command or the daemon is of an earlier release, which lacks the requested feature.
-sub is_too_old {
-    my ($error) = @_;
-
-    return scalar($error =~ m/unexpected argument|unrecognized subcommand|is served by an earlier version/);
 }
 
 1;

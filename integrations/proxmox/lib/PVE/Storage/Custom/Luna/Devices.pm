@@ -8,7 +8,7 @@ use warnings;
 use Exporter qw(import);
 use Time::HiRes ();
 
-use PVE::Storage::Custom::Luna::Command qw(is_too_old luna);
+use PVE::Storage::Custom::Luna::Command qw(luna);
 use PVE::Tools qw(run_command);
 
 our @EXPORT_OK = qw(attach attach_with_bypass detach device_of);
@@ -31,10 +31,8 @@ sub attach_with_bypass {
     my ($path) = @_;
 
     assert_hidden_from_lvm();
-    my $device = eval { attach('--direct', '--bypass-writes', $path) };
-    if (my $error = $@) {
-        die is_too_old($error) ? "luna on this node is too old; upgrade it, and mount the volume again\n" : $error;
-    }
+    # Proxmox VE itself decides which node runs a VM, and does not tell a storage whether a start is that of a live migration.
+    my $device = attach('--direct', '--bypass-writes', '--lock', 'shared', $path);
     die "luna attach has made no device\n" if !$device || !is_device($device);
     return $device;
 }
@@ -45,8 +43,8 @@ sub device_of {
 
     my $device = eval { attach('--show', $path) };
     my $error = $@;
-    # No plugin has attached anything with a release of luna that lacks --show. An image may also be a link to another file system.
-    my $is_answer = !$error || is_too_old($error) || $error =~ m/cannot find .*No such file or directory|is not on a Luna mount/;
+    # An image may be a link to another file system.
+    my $is_answer = !$error || $error =~ m/cannot find .*No such file or directory|is not on a Luna mount/;
     die "cannot tell whether '$path' is attached: $error" if !$is_answer;
     return $device;
 }

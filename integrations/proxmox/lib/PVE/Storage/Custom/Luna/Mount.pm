@@ -45,10 +45,7 @@ sub mount_point {
         ($dir, $type) = ($at, $mount->[2]) if length($at) >= length($dir) && "$path/" =~ m!^\Q$at\E/!;
     }
     ($dir) = $dir =~ m!^(.*)$!s; # untaint
-    # A mount of the first release has the type 'fuse', like those of other file systems; its control socket shows that it is a Luna
-    # mount. A link in its place belongs to a mount with the type 'fuse.luna', perhaps on another directory.
-    my $socket = "$PVE::Storage::Custom::Luna::Child::RUN_DIR/" . ($dir =~ s!^/!!r =~ s!/!-!gr) . '.sock';
-    return $type eq 'fuse.luna' || ($type eq 'fuse' && -S $socket && !-l $socket) ? $dir : undef;
+    return $type eq 'fuse.luna' ? $dir : undef;
 }
 
 # Returns what 'luna status --json' reports for the mount of a storage. Returns undef if its daemon does not reply in time.
@@ -125,7 +122,6 @@ sub why_unusable {
 
     my ($problem) = grep { ($_->{kind} // '') =~ m/^(?:stopped|lun-away|write-protected)$/ } ($report->{problems} // [])->@*;
     return "$problem->{why}; $problem->{do}" if $problem;
-    # Earlier releases report only the state.
     my $advice = "see 'luna status'";
     return "this host has stopped using the volume: $report->{reason}; $advice" if $report->{reason};
     return "the state of this host is '$report->{state}'; $advice" if $report->{state} ne 'member';

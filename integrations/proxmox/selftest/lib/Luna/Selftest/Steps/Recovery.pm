@@ -41,6 +41,8 @@ sub restores {
     my $here = $test->{here};
     my $repository = "$test->{backup_dir}/luna";
     mkdir($repository, 0700) or die "cannot create '$repository': $!\n";
+    # The directory for the test's backups may be on the system disk.
+    $here->run(qw(luna backup init), $repository);
     my @firmware = ('--efidisk0', "$test->{storage}:1,efitype=4m", '--tpmstate0', "$test->{storage}:1,version=v2.0");
     my $vm = Luna::Selftest::Vm->create($test, @firmware);
     $vm->run('start');
