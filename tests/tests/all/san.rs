@@ -206,8 +206,13 @@ fn certify_names_each_lie_about_reservations() -> Result {
 }
 
 #[test]
-fn certify_blames_no_array_for_a_stalled_or_absent_host() -> Result {
+fn certify_blames_no_array_for_a_host_that_an_abort_has_stalled() -> Result {
     case(2, "certify-abort", &[("SAN_size", "128M"), ("SAN_vendor", "ARRAY")])
+}
+
+#[test]
+fn certify_blames_no_array_for_an_absent_host() -> Result {
+    case(2, "certify-absent", &[("SAN_size", "128M"), ("SAN_vendor", "ARRAY")])
 }
 
 #[test]
