@@ -10,8 +10,6 @@ use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::configure_io_flusher_behavior;
 use std::time::Duration;
 
-/// Memory that is needed again after it was returned costs a page fault per page, so this should not be much shorter.
-const TRIM_INTERVAL: Duration = Duration::from_secs(5);
 /// A page of the program that the kernel has unmapped is locked again after this long, or after twice as long if it was also evicted.
 const RELOCK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -66,7 +64,8 @@ pub fn keep_program_locked() {
 /// Starts the thread that returns unused memory to the system. The mount works without it.
 pub fn start_trimming() {
     let trim_forever = || loop {
-        std::thread::sleep(TRIM_INTERVAL);
+        std::thread::sleep(luna_sys::heap::TRIM_INTERVAL);
+        luna_sys::buffers::trim();
         luna_sys::heap::trim();
     };
     if let Err(error) = std::thread::Builder::new().name("memory".into()).spawn(trim_forever) {

@@ -8,6 +8,7 @@
 use mimalloc::sys::{mi_collect, mi_option_arena_purge_min_size, mi_option_set};
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_int, c_long, c_void};
+use std::time::Duration;
 
 /// Zeroed allocations of at least this size are left to the kernel to clear.
 const MIN_LAZY_BYTES: usize = 8 << 20;
@@ -35,10 +36,12 @@ unsafe extern "C" fn __wrap_madvise(address: *mut c_void, len: usize, advice: c_
     }
 }
 
-/// Frees the I/O buffers that were not needed since the last call, and returns the allocator's free pages to the system. mimalloc does the
-/// latter by itself only while it is busy.
+/// How often [`trim`] is called.
+pub const TRIM_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns the free pages of the calling thread and of exited ones to the system, and takes back the blocks that other threads have freed there. mimalloc does
+/// that by itself only while the thread keeps allocating, and no other thread can do it. So each long-lived thread that sleeps must call this.
 pub fn trim() {
-    crate::buffers::trim();
     // mimalloc ignores the call on a thread that has never allocated.
     drop(std::hint::black_box(Box::new(0_u8)));
     // SAFETY: neither call has a precondition, and mimalloc stores its options atomically.

@@ -5,15 +5,16 @@
 use crate::cluster::host::{DiskJob, Host, RouterInput, now_ms};
 use crate::cluster::log_copy::LogCopy;
 use crate::cluster::write_mark::WriteMark;
-use crossbeam_channel::Receiver;
+use crossbeam_channel::{Receiver, RecvTimeoutError};
 use luna_cluster::Input;
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, BlockNo, Slot};
 use luna_lun::span::Span;
 use luna_lun::{Disk, Durability, bad_blocks};
+use luna_sys::heap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Interval for checking whether the old connection is still in use.
 const POLL: Duration = Duration::from_millis(20);
@@ -115,7 +116,18 @@ impl BlockError {
 /// Executes LUN requests of the membership core until the channel closes. Runs on [`LANES`] threads.
 pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<DiskJob>) {
     let mut reported = false;
-    for job in jobs {
+    let mut next_trim = Instant::now() + heap::TRIM_INTERVAL;
+    loop {
+        // The threads take turns, so none may ever be idle for a whole interval.
+        if Instant::now() >= next_trim {
+            heap::trim();
+            next_trim = Instant::now() + heap::TRIM_INTERVAL;
+        }
+        let job = match jobs.recv_deadline(next_trim) {
+            Ok(job) => job,
+            Err(RecvTimeoutError::Timeout) => continue,
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
         let connection = cluster_disk.connection();
         let disk = &connection.0;
         let done = match job {

@@ -14,6 +14,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::aio::Completions;
+use crate::heap;
 use crate::signal::Signal;
 
 const TURN: Duration = Duration::from_millis(5);
@@ -131,7 +132,9 @@ impl Roster {
                 return false;
             } else if self.has_standby.swap(true, SeqCst) {
                 parked.sleepers += 1;
-                self.changed.wait(&mut parked);
+                if self.changed.wait_for(&mut parked, heap::TRIM_INTERVAL).timed_out() {
+                    MutexGuard::unlocked(&mut parked, heap::trim);
+                }
                 parked.sleepers -= 1;
             } else {
                 let must_take_over = MutexGuard::unlocked(&mut parked, || self.stand_by(fuse, io));

@@ -305,12 +305,14 @@ impl Conductor {
 
     fn sample(&mut self) {
         for n in (0..HOSTS).filter(|n| self.usable[*n]) {
-            if let Ok(pid) = self.cluster.recorded_pid(n) {
-                self.watch.sample(&self.cluster.hosts[n].name, pid);
+            if let Ok(pid) = self.cluster.recorded_pid(n)
+                && let Some(cache_bytes) = watch::cache_bytes(&self.cluster.hosts[n].dir)
+            {
+                self.watch.sample(&self.cluster.hosts[n].name, pid, cache_bytes);
             }
         }
         if let Some(server) = &self.cluster.server {
-            self.watch.sample("target", server.pid());
+            self.watch.sample("target", server.pid(), 0);
         }
     }
 

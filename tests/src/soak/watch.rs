@@ -1,12 +1,15 @@
 //! Memory, threads and descriptors of the daemons, and their growth.
 //!
+//! A leak shows in the anonymous memory without the caches. The resident size also has the program, the mirror and the caches.
+//!
 //! Growth is the slope of a line through the samples. The first quarter of the lifetime (at most two minutes) is left out, because
 //! caches fill then. Growth is reported only for long lifetimes, peaks for all.
 
 use crate::{Result, proc::memory_bytes};
 use anyhow::Context;
 use serde_json::{Value, json};
-use std::{collections::BTreeMap, fs, time::Instant};
+use std::time::{Duration, Instant};
+use std::{collections::BTreeMap, fs, path::Path};
 
 /// More descriptors or threads than this are an error, whatever the load is.
 const MOST: u64 = 400;
@@ -16,6 +19,7 @@ const MOST: u64 = 400;
 struct Sample {
     at_s: f64,
     rss_kib: u64,
+    uncached_kib: u64,
     threads: u64,
     descriptors: u64,
 }
@@ -65,14 +69,23 @@ impl Survivor {
     }
 }
 
-fn read_sample(pid: i32, at_s: f64) -> Option<Sample> {
+/// The size of the caches of the daemon on `dir`. `None` if it does not reply at once, as during a fault.
+pub(super) fn cache_bytes(dir: &Path) -> Option<u64> {
+    let dir = dir.to_owned();
+    let ask = move || luna_client::daemon::status(&dir).ok()?.fields.counters?.files;
+    let files = luna_sys::threads::finish_within("soak-status", Duration::from_millis(500), ask).ok()???;
+    Some(files.cache_extent_bytes + files.cache_metadata_bytes + files.cache_write_bytes)
+}
+
+fn read_sample(pid: i32, cache_bytes: u64, at_s: f64) -> Option<Sample> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let field = |name: &str| -> Option<u64> {
         let line = status.lines().find_map(|l| l.strip_prefix(name))?;
         line.split_whitespace().next()?.parse().ok()
     };
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64;
-    Some(Sample { at_s, rss_kib: field("VmRSS:")?, threads: field("Threads:")?, descriptors })
+    let uncached_kib = field("RssAnon:")?.saturating_sub(cache_bytes >> 10);
+    Some(Sample { at_s, rss_kib: field("VmRSS:")?, uncached_kib, threads: field("Threads:")?, descriptors })
 }
 
 impl Watch {
@@ -81,8 +94,8 @@ impl Watch {
     }
 
     /// Samples the process `pid`, which is called `label` in the report.
-    pub(super) fn sample(&mut self, label: &str, pid: i32) {
-        if let Some(s) = read_sample(pid, self.begun.elapsed().as_secs_f64()) {
+    pub(super) fn sample(&mut self, label: &str, pid: i32, cache_bytes: u64) {
+        if let Some(s) = read_sample(pid, cache_bytes, self.begun.elapsed().as_secs_f64()) {
             let life = self.lives.entry(pid).or_insert_with(|| Life { label: label.to_owned(), samples: Vec::new() });
             life.samples.push(s);
         }
@@ -134,6 +147,7 @@ impl Life {
         let mut out = json!({
             "process": self.label, "minutes": round(self.seconds() / 60.0),
             "rss_mib": { "last": last(|s| s.rss_kib) / 1024, "peak": peak(|s| s.rss_kib) / 1024 },
+            "uncached_anonymous_mib": { "last": last(|s| s.uncached_kib) / 1024, "peak": peak(|s| s.uncached_kib) / 1024 },
             "threads": { "last": last(|s| s.threads), "peak": peak(|s| s.threads) },
             "descriptors": { "last": last(|s| s.descriptors), "peak": peak(|s| s.descriptors) },
         });
@@ -141,6 +155,7 @@ impl Life {
         if self.seconds() >= 300.0 {
             out["growth_per_hour"] = json!({
                 "rss_mib": round(self.growth(|s| s.rss_kib) / 1024.0),
+                "uncached_anonymous_mib": round(self.growth(|s| s.uncached_kib) / 1024.0),
                 "threads": round(self.growth(|s| s.threads)),
                 "descriptors": round(self.growth(|s| s.descriptors)),
             });
@@ -159,7 +174,7 @@ mod tests {
     use super::*;
 
     fn life(rss_kib: impl Fn(u64) -> u64) -> Life {
-        let sample = |n: u64| Sample { at_s: n as f64 * 10.0, rss_kib: rss_kib(n), threads: 9, descriptors: 20 };
+        let sample = |n: u64| Sample { at_s: n as f64 * 10.0, rss_kib: rss_kib(n), uncached_kib: 0, threads: 9, descriptors: 20 };
         Life { label: "x".into(), samples: (0..180).map(sample).collect() }
     }
 
@@ -178,7 +193,9 @@ mod tests {
 
     #[test]
     fn it_sees_its_own_process() {
-        let s = read_sample(std::process::id() as i32, 0.0).expect("this process");
+        let s = read_sample(std::process::id() as i32, 0, 0.0).expect("this process");
+        let cached = read_sample(std::process::id() as i32, 1 << 40, 0.0).expect("this process");
+        assert!((1..s.rss_kib).contains(&s.uncached_kib) && cached.uncached_kib == 0);
         assert!(s.rss_kib > 500 && s.threads >= 1 && s.descriptors >= 3);
     }
 }

@@ -44,6 +44,45 @@ fn the_daemon_returns_freed_memory_and_keeps_the_rest_locked() -> Result {
 }
 
 #[test]
+fn idle_lanes_return_their_memory() -> Result {
+    let c = Cluster::with("lane-memory", Setup { hosts: 1, options: "lanes=8", ..Setup::default() })?;
+    let pid = c.daemon_pid(0)?;
+    let anonymous = || -> Result<u64> {
+        let counters = c.status(0)?["counters"].take();
+        let cached = ["extent", "metadata", "write"].map(|cache| counters[format!("cache_{cache}_bytes")].as_u64());
+        let cached: u64 = cached.into_iter().sum::<Option<_>>().context("the sizes of the caches")?;
+        Ok(proc_bytes(pid, "status", "RssAnon:")?.saturating_sub(cached))
+    };
+    let at_start = anonymous()?;
+    let home = c.path(0, "vm");
+    let create_images = |thread: usize| -> Result {
+        for round in 0..8 {
+            let dir = home.join(format!("{thread}-{round}"));
+            fs::create_dir_all(&dir)?;
+            let mut snapshot = vec!["snapshot".into()];
+            for number in 0..20 {
+                let image = dir.join(format!("{number}.raw"));
+                File::create(&image)?.write_all_at(&vec![1; 4096 << (number % 7)], number * MIB)?;
+                snapshot.push(image);
+            }
+            c.luna(&snapshot)?.ok("snapshot")?;
+            fs::remove_dir_all(dir)?;
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter((0..4).map(|thread| scope.spawn(move || create_images(thread))));
+        threads.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
+    })?;
+    let peak = anonymous()?;
+    let is_small = || anonymous().is_ok_and(|bytes| bytes < at_start + 20 * MIB);
+    let waited = wait_until("the daemon returns its memory", Duration::from_mins(1), is_small);
+    eprintln!("{at_start} bytes at the start, {peak} after the load, {:?} now", anonymous());
+    waited?;
+    c.finish()
+}
+
+#[test]
 fn fsck_needs_little_memory_for_free_and_preallocated_space() -> Result {
     let c = Cluster::with("fsck-memory", Setup { hosts: 1, bytes: 2 << 40, ..Setup::default() })?;
     let image = File::create(c.path(0, "thick.raw"))?;
