@@ -34,7 +34,7 @@ use PVE::Tools qw(run_command);
 use base qw(PVE::Storage::DirPlugin);
 
 # The newest version of the storage interface that this plugin was written for.
-use constant API_VERSION => 15;
+use constant API_VERSION => 17;
 
 # From this version on, activate_volume gets hints.
 use constant MIN_API_WITH_HINTS => 13;
@@ -87,6 +87,10 @@ sub plugindata {
         ],
         format => [{ raw => 1, $NEEDS_ALL_FORMATS ? (qcow2 => 1, vmdk => 1) : () }, 'raw'],
         'sensitive-properties' => {},
+        # The web interface builds its dialog for this storage type from these.
+        meta => { 'display-name' => 'Luna' },
+        'advanced-properties' => { map { $_ => 1 } qw(luna-direct luna-accept-write-errors) },
+        'hidden-properties' => { map { $_ => 1 } qw(shared is_mountpoint) },
     };
 }
 
@@ -227,11 +231,18 @@ sub get_identity {
 
 # Helpers for disks
 
+# From API version 17 on, the base class tells the kinds of guest volumes apart.
+sub is_guest_volume {
+    my ($vtype) = @_;
+
+    return scalar(grep { $_ eq $vtype } qw(images vm-vol vm-state ct-vol));
+}
+
 sub is_raw {
     my ($class, $volname) = @_;
 
     my ($vtype, $format) = ($class->parse_volname($volname))[0, 6];
-    return $vtype eq 'images' && $format eq 'raw';
+    return is_guest_volume($vtype) && $format eq 'raw';
 }
 
 # The snapshots of a disk file, as a hash: name => path.
@@ -437,7 +448,7 @@ sub free_image {
     my ($class, $storeid, $scfg, $volname, $is_base, $format) = @_;
 
     my ($path, undef, $vtype) = $class->filesystem_path($scfg, $volname);
-    return $class->SUPER::free_image($storeid, $scfg, $volname, $is_base, $format) if $vtype ne 'images';
+    return $class->SUPER::free_image($storeid, $scfg, $volname, $is_base, $format) if !is_guest_volume($vtype);
     my $retains = has_undelete($storeid, $scfg);
     my @snapshots = values snapshots($path)->%*;
     # In other formats, none of these files belongs to Proxmox VE, so only those go whose deletion loses nothing at once.

@@ -24,13 +24,13 @@ my $dir = tempdir(CLEANUP => 1);
 }
 
 subtest 'version of the interface' => sub {
-    is($plugin->api(), 15, 'without Proxmox VE');
+    is($plugin->api(), 17, 'without Proxmox VE');
     my $core = 11;
     no warnings 'once';
     *PVE::Storage::APIVER = sub { $core };
     is($plugin->api(), 11, 'an older Proxmox VE gets its own version');
     $core = 99;
-    is($plugin->api(), 15, 'a newer one gets the version that the plugin was written for');
+    is($plugin->api(), 17, 'a newer one gets the version that the plugin was written for');
 };
 
 subtest 'configuration' => sub {

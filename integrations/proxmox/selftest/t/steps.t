@@ -25,13 +25,13 @@ subtest 'a cluster that works' => sub {
 };
 
 subtest 'a lost mark, and a fault in each independent step' => sub {
-    my $faults = 'fstab-pve2 lvm-filter-pve1 old-plugin-pve1 offers-qcow2 loses-mark thick-copy suspends keeps-snapshots keeps-loop loses-space';
-    $faults .= ' half-restore';
+    my $faults = 'fstab-pve2 lvm-filter-pve1 old-plugin-pve1 broken-plugin-pve1 offers-qcow2 loses-mark thick-copy suspends keeps-snapshots keeps-loop';
+    $faults .= ' loses-space half-restore';
     my $trial = Trial->new()->run(args => $ALL, faults => $faults);
     is($trial->results(), 'FF..FssF.FFF', 'results') or diag($trial->{out}, $trial->{err});
     is($trial->{status}, 1, 'exit status');
     like($trial->{out}, $_, "reported: $_") for (
-        qr/^# pve1: lvm-filter: .*\nnot ok 1 .*\n# pve1: Plugin .* older storage API\n# pve2: fstab: .* Action: set it\nnot ok 2/m,
+        qr/^# pve1: Plugin .* older storage API\n# pve1: lvm-filter: .*\nnot ok 1 .*\n# pve1: Error loading storage plugin .*\n# pve2: fstab: .* Action: set it\nnot ok 2/m,
         qr/^# pve1 offers the formats 'qcow2 raw'/m,
         qr/^# after the migration to pve2, scsi1 of VM \d+ lacks mark 1 at offset 1048576$/m,
         qr/^# in the full clone of a running VM, \S+ uses 128 MiB/m,

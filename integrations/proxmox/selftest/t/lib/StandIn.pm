@@ -78,6 +78,7 @@ sub storages {
     $vms->{formats} = { supported => [sort keys %$formats], default => 'raw' } if $options->{format} && $NODE eq 'pve1';
     my $local = { storage => 'local', type => 'dir', active => 1, shared => 0, avail => 1 << 40 };
     warn qq{Plugin "PVE::Storage::Custom::LunaPlugin" is implementing an older storage API\n} if $FAULT{"old-plugin-$NODE"};
+    warn qq{Error loading storage plugin "PVE::Storage::Custom::LunaPlugin": too old\n} if $FAULT{"broken-plugin-$NODE"};
     return [grep { $_->{storage} eq ($options->{storage} // $_->{storage}) } $local, $vms];
 }
 

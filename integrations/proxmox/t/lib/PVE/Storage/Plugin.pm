@@ -34,7 +34,10 @@ sub check_connection {
 sub parse_volname {
     my ($class, $volname) = @_;
 
-    return ('images', $2, $1, undef, undef, $3, $4) if $volname =~ m!^(\d+)/((?:vm-|(base-))\d+-[^/\s]+\.(raw|qcow2))$!;
+    if (my ($vmid, $name, $is_base, $format) = $volname =~ m!^(\d+)/((?:vm-|(base-))\d+-[^/\s]+\.(raw|qcow2))$!) {
+        my $vtype = $class->api() < 17 ? 'images' : $name =~ m/^vm-\d+-state-/ ? 'vm-state' : 'vm-vol';
+        return ($vtype, $name, $vmid, undef, undef, $is_base, $format);
+    }
     return ('iso', $1, undef, undef, undef, undef, 'raw') if $volname =~ m!^iso/([^/]+\.iso)$!;
     die "unable to parse directory volume name '$volname'\n";
 }
@@ -50,7 +53,7 @@ sub filesystem_path {
 
     my ($vtype, $name, $vmid, $format) = ($class->parse_volname($volname))[0, 1, 2, 6];
     die "can't snapshot this image format\n" if defined($snapname) && $format ne 'qcow2';
-    my $path = join('/', $class->get_subdir($scfg, $vtype), $vmid // (), $name);
+    my $path = join('/', $class->get_subdir($scfg, $vmid ? 'images' : $vtype), $vmid // (), $name);
     return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 

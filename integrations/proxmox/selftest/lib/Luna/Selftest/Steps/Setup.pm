@@ -10,7 +10,7 @@ use Luna::Selftest::Command;
 # The checks of 'luna doctor' whose warnings fail the step. Its other warnings are only printed.
 my @REQUIRED_CHECKS = qw(fstab boot-mount proxmox-plugin proxmox-storage proxmox-kernel);
 
-# The state of the storage on a node, and the lines that Proxmox VE printed about the plugin while loading it.
+# The state of the storage on a node, and the errors that Proxmox VE printed while loading the plugin.
 sub storage_on {
     my ($test, $node) = @_;
 
@@ -18,7 +18,10 @@ sub storage_on {
     my $result = $node->attempt(@command);
     my @warnings = grep { m/LunaPlugin|unsupported type 'luna'/ } split(/\n/, $result->{all});
     my $state = eval { $node->decode($result)->[0] } or die join('', map { "$_\n" } @warnings) . ($@ || "the storage is not listed\n");
-    return ($state, @warnings);
+    # Each new API version brings this warning back, although Proxmox VE still supports the plugin.
+    my $is_harmless = qr/older storage API/;
+    $test->{report}->note("$node->{name}: $_") for grep { m/$is_harmless/ } @warnings;
+    return ($state, grep { !m/$is_harmless/ } @warnings);
 }
 
 # Dies unless guests can use the storage on this node. Returns the ID of the volume.
