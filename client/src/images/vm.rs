@@ -14,7 +14,8 @@ use std::path::{Component, Path, PathBuf};
 pub struct FileId {
     /// Its number, which a later file may get too.
     pub inode: u64,
-    generation: u64,
+    /// Tells it from the other files with that number.
+    pub generation: u64,
 }
 
 impl FileId {

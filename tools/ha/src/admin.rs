@@ -120,7 +120,7 @@ fn is_refused_here_too(volume: &Volume, uuid: &str, record: &Record, refusal: &R
     let domains = DomainCache::default().list(&Host::default())?;
     let sites = Sites::read(&volume.root).ok();
     let surroundings = Surroundings { volume, keeper: &volume.keeper()?, domains: &domains, sites: sites.as_ref() };
-    Ok(surroundings.refusal(uuid, record).as_ref() == Some(refusal))
+    Ok(surroundings.admit(uuid, record).err().as_ref() == Some(refusal))
 }
 
 /// What `--start` does about the reasons against a start.

@@ -69,9 +69,9 @@ impl Surroundings<'_> {
         }
     }
 
-    /// Why the service of this host would not start a VM.
-    pub(crate) fn refusal(&self, uuid: &str, record: &Record) -> Option<Refusal> {
-        let Some(domain) = self.next_definition(uuid, record) else { return Some(Refusal::NoDefinition) };
-        check(Some(record), &self.volume.host, Starter::Service, &self.facts(&domain, record)).err()
+    /// The definition with which the service of this host would start a VM, or why it would not.
+    pub(crate) fn admit(&self, uuid: &str, record: &Record) -> Result<Arc<Domain>, Refusal> {
+        let domain = self.next_definition(uuid, record).ok_or(Refusal::NoDefinition)?;
+        check(Some(record), &self.volume.host, Starter::Service, &self.facts(&domain, record)).map(|_| domain)
     }
 }

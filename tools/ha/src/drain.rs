@@ -12,8 +12,8 @@ use luna_client::paste;
 use luna_client::processes::enumerate;
 use luna_client::progress::{self, Progress};
 use luna_control::ha::HaEvent;
-use luna_guests::Host;
-use luna_guests::domains::{Activity, DomainCache};
+use luna_guests::domains::{Activity, Domain, DomainCache};
+use luna_guests::{Host, LOCAL_URI};
 use luna_ha_core::{Cluster, Move, Placement};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -27,22 +27,24 @@ const MAX_BOOT_TIME: Duration = Duration::from_mins(15);
 const MAX_REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Without `shared_filesystems`, libvirt wants `--unsafe`, and then takes the images away from QEMU unless it leaves their owners alone.
-fn is_unsafe_flag_harmless(volume: &Volume, uuid: &str) -> bool {
+fn is_unsafe_flag_harmless(domain: &Domain) -> bool {
     let configuration = std::fs::read_to_string("/etc/libvirt/qemu.conf").unwrap_or_default();
     let mut settings = configuration.lines().map(|line| line.split('#').next().unwrap_or_default().replace([' ', '\t'], ""));
     let keeps_all_owners = settings.any(|setting| setting == "dynamic_ownership=0");
-    let domain = volume.keeper().and_then(|keeper| keeper.stored(uuid));
-    domain.is_ok_and(|domain| domain.traits().is_uncached && (keeps_all_owners || domain.traits().keeps_owners))
+    domain.traits().is_uncached && (keeps_all_owners || domain.traits().keeps_owners)
 }
 
 fn migrate(volume: &Volume, survey: &Survey, uuid: &str, source: &str, destination: &str) -> Result<()> {
     let uri = |host: &str| match survey.presences.get(host) {
-        _ if host == volume.host => "qemu:///system".to_owned(),
+        _ if host == volume.host => LOCAL_URI.to_owned(),
         presence => format!("qemu+ssh://{}/system?no_tty=1", presence.map_or(host, |presence| &presence.address)),
     };
     let [source, destination] = [source, destination].map(uri);
     let mut arguments = vec!["--connect", &source, "migrate", "--live", "--persistent", "--undefinesource", "--auto-converge"];
-    arguments.extend(is_unsafe_flag_harmless(volume, uuid).then_some("--unsafe"));
+    if let Ok(domain) = volume.keeper().and_then(|keeper| keeper.stored(uuid)) {
+        Host::default().refresh_pools_of(&destination, &domain.traits().pool_volumes)?;
+        arguments.extend(is_unsafe_flag_harmless(&domain).then_some("--unsafe"));
+    }
     arguments.extend([uuid, &destination]);
     libvirt::virsh(&arguments, MAX_MIGRATION_TIME).map(drop)
 }
@@ -67,6 +69,9 @@ fn require_no_other_vms(volume: &Volume, host: &str) -> Result<()> {
     let deadline = Instant::now() + MAX_REPORT_DELAY;
     loop {
         let mut survey = live_survey(volume)?;
+        if !survey.cluster.members.contains(host) {
+            return Ok(());
+        }
         let names = if host == volume.host {
             let domains = DomainCache::default().list(&Host::default())?.into_values();
             Some(domains.filter(|domain| domain.activity != Activity::Stopped).map(|domain| domain.name.clone()).collect())
@@ -83,7 +88,7 @@ fn require_no_other_vms(volume: &Volume, host: &str) -> Result<()> {
         let names = enumerate(names.iter().map(escaped).collect());
         ensure!(
             Instant::now() < deadline,
-            "{host} has no more VMs of this volume, but still runs {names}; drain it on their volumes too, or migrate or stop them"
+            "{host} has no more VMs of the drained volumes, but still runs {names}; drain it on their volumes too, or migrate or stop them"
         );
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -95,18 +100,56 @@ fn is_known(volume: &Volume, survey: &Survey, host: &str) -> bool {
     survey.cluster.members.contains(host) || survey.policy.drained.contains(host) || has_failed
 }
 
-/// From now on, the host receives no VMs. Fails unless it then runs none at all.
-pub fn drain(volume: &Volume, host: &str) -> Result<()> {
-    let survey = volume.survey()?;
-    let members = enumerate(Vec::from_iter(survey.cluster.members.clone()));
-    ensure!(is_known(volume, &survey, host), "no host is called {}; the hosts are {members}", escaped(host));
+/// Those of these volumes whose reports list the host, each with its survey.
+fn volumes_of<'a>(volumes: &'a [Volume], host: &str) -> Result<Vec<(&'a Volume, Survey)>> {
+    let mut known = Vec::new();
+    let mut members = BTreeSet::new();
+    for volume in volumes {
+        let survey = volume.survey()?;
+        members.extend(survey.cluster.members.iter().cloned());
+        if is_known(volume, &survey, host) {
+            known.push((volume, survey));
+        }
+    }
+    ensure!(!known.is_empty(), "no host is called {}; the hosts are {}", escaped(host), enumerate(Vec::from_iter(members)));
+    Ok(known)
+}
+
+/// Does a step on each volume, even if it fails on one.
+fn on_each(volumes: &[(&Volume, Survey)], step: impl Fn(&Volume, &Survey) -> Result<()>) -> Result<()> {
+    let mut failures = Vec::new();
+    for (volume, survey) in volumes {
+        match step(volume, survey) {
+            Ok(()) => {}
+            Err(error) if volumes.len() == 1 => return Err(error),
+            Err(error) => failures.push(format!("{}: {}", escaped(&volume.root), one_line(&error))),
+        }
+    }
+    ensure!(failures.is_empty(), "{}", failures.join(". "));
+    Ok(())
+}
+
+/// From now on, the host receives no VMs of these volumes. Fails unless it then runs none at all.
+pub fn drain(volumes: &[Volume], host: &str) -> Result<()> {
+    let volumes = volumes_of(volumes, host)?;
+    on_each(&volumes, |volume, survey| close(volume, survey, host))?;
+    on_each(&volumes, |volume, _| evacuate(volume, host))?;
+    let mounted = volumes.iter().find(|(volume, _)| volume.members().contains(host));
+    mounted.map_or(Ok(()), |(volume, _)| require_no_other_vms(volume, host))
+}
+
+fn close(volume: &Volume, survey: &Survey, host: &str) -> Result<()> {
     volume.store.change_policy(|policy| _ = policy.drained.insert(host.to_owned()))?;
     volume.tell(HaEvent::Drained, host);
     let drained = Vec::from_iter(survey.policy.drained.iter().filter(|other| *other != host).map(escaped));
     if !drained.is_empty() && survey.cluster.receivers.keys().all(|other| other == host) {
         progress::warn(format!("no host restarts or receives VMs now; use --undrain for {}", enumerate(drained)));
     }
-    let progress = Progress::begin("migrating", survey.cluster.evacuation(host).len() as u64);
+    Ok(())
+}
+
+fn evacuate(volume: &Volume, host: &str) -> Result<()> {
+    let progress = Progress::begin("migrating", volume.survey()?.cluster.evacuation(host).len() as u64);
     let mut tried = BTreeSet::new();
     let mut failed = BTreeSet::new();
     let mut last_migration = Instant::now();
@@ -129,7 +172,7 @@ pub fn drain(volume: &Volume, host: &str) -> Result<()> {
         }
         let left = Vec::from_iter(survey.cluster.records.iter().filter(|(_, record)| record.lists(host)));
         if left.is_empty() {
-            return require_no_other_vms(volume, host);
+            return Ok(());
         }
         let is_final = left.iter().all(|(uuid, record)| failed.contains(*uuid) || !record.is_covered());
         if is_final || last_migration.elapsed() > MAX_SETTLING_TIME {
@@ -152,10 +195,13 @@ pub enum FormerVms {
     Return,
 }
 
-/// The host receives VMs again.
-pub fn undrain(volume: &Volume, host: &str, former_vms: FormerVms) -> Result<()> {
-    let survey = volume.survey()?;
-    ensure!(is_known(volume, &survey, host), "no host is called {}; 'luna ha' lists them", escaped(host));
+/// The host receives VMs of these volumes again.
+pub fn undrain(volumes: &[Volume], host: &str, former_vms: FormerVms) -> Result<()> {
+    let volumes = volumes_of(volumes, host)?;
+    on_each(&volumes, |volume, survey| reopen(volume, survey, host, former_vms))
+}
+
+fn reopen(volume: &Volume, survey: &Survey, host: &str, former_vms: FormerVms) -> Result<()> {
     let command = format!("luna ha {} --undrain {} --return", paste::path(&volume.root), paste::word(host));
     if survey.policy.drained.contains(host) {
         // A host that does not come back stays drained, and thus known.

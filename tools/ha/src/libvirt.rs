@@ -3,7 +3,7 @@
 use crate::marks::{self, Mark};
 use crate::store::Lack;
 use anyhow::Result;
-use luna_client::system::is_shutting_down;
+use luna_client::system::is_shutdown_announced;
 use luna_guests::Host;
 use luna_guests::domains::Domain;
 use luna_ha_core::{Cause, Ending, Starter};
@@ -68,7 +68,7 @@ pub(crate) fn ending(mark: &Mark, reason: Option<&str>) -> Ending {
     match reason.map(String::from).or_else(|| logged_reason(mark)).as_deref() {
         Some("migrated") => Ending::Migrated,
         Some("failed") | None if !mark.has_run => Ending::FailedStart,
-        _ if is_shutting_down() => Ending::Interrupted(Cause::HostShutdown),
+        _ if is_shutdown_announced() => Ending::Interrupted(Cause::HostShutdown),
         Some("shutdown" | "destroyed" | "saved" | "from snapshot" | "from-snapshot") => Ending::Deliberate,
         _ => Ending::Interrupted(Cause::Crash),
     }

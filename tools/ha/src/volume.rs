@@ -49,6 +49,26 @@ impl Volume {
         Self::open(&root_of(path).with_context(advice)?)
     }
 
+    /// The volumes of this host on which HA is enabled. Fails if one of its volumes cannot be examined.
+    pub fn all_with_policy() -> Result<Vec<Self>> {
+        let mut volumes = Vec::new();
+        for root in roots()? {
+            let context = || format!("cannot tell whether {} has high availability", escaped(&root));
+            let volume = Self::open(&root).with_context(context)?;
+            volume.require_changeable().with_context(context)?;
+            if volume.has_policy() {
+                volumes.push(volume);
+            }
+        }
+        ensure!(!volumes.is_empty(), "high availability is not enabled on any volume; run 'luna ha DIR --enable' first");
+        Ok(volumes)
+    }
+
+    /// Its main mount point.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
     pub(crate) fn open(root: &Path) -> Result<Self> {
         let status = daemon::prompt_status(root)?.fields;
         let own =

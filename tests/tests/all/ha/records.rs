@@ -38,7 +38,9 @@ fn settings_follow_a_vm_to_another_volume_and_a_drain_sees_it_there() -> Result 
         for host in 0..2 {
             site.fails(host, "luna ha /srv/vms --drain hosta", "still runs web")?;
         }
-        site.sh(1, "luna ha /srv/fast --drain hosta; luna ha /srv/vms --drain hosta; virsh destroy web; virsh define /srv/vms/web.def")?;
+        site.sh(1, "luna ha --undrain hosta; ! luna ha /srv/vms | grep 'hosta: drained'")?;
+        ensure!(site.sh(1, "luna ha --drain hosta")?.matches("hosta: drained").count() == 2);
+        site.sh(1, "virsh destroy web; virsh define /srv/vms/web.def")?;
         site.fails(1, "virsh start web", "that drive changed to /srv/fast/web.raw")
     })
 }

@@ -117,6 +117,19 @@ fn without_the_other_site_one_command_or_the_end_of_the_replication_starts_the_v
 }
 
 #[test]
+fn a_vm_that_libvirt_would_start_once_waits_for_the_other_site_too() -> Result {
+    with_two_sites(|site| {
+        site.power_on(A)?;
+        site.await_running(A, "web")?;
+        site.sh(A, "virsh autostart --disable web; virsh autostart --once web")?;
+        site.power_off(A)?;
+        boot_without_other_site(site)?;
+        site.sh(B, "mount /srv/vms")?;
+        site.await_running(A, "web")
+    })
+}
+
+#[test]
 fn a_reverted_or_copied_lun_starts_no_vm_by_itself() -> Result {
     const STORAGE: usize = 1;
     Site::run(Layout { hosts: 1, ..Layout::default() }, |site| {

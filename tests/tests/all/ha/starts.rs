@@ -14,11 +14,15 @@ fn expect_shortfall(site: &Site, cause: &str) -> Result {
 #[test]
 fn the_reserve_counts_only_hosts_that_can_start_the_vm() -> Result {
     Site::run(Layout::default(), |site| {
-        site.sh(0, "truncate -s 1M /tmp/install.iso")?;
-        site.define(0, "web", "<disk type='file' device='cdrom'><source file='/tmp/install.iso'/><target dev='hdc'/><readonly/></disk>")?;
+        site.sh(0, "truncate -s 1M /tmp/install.iso; mkdir -m 777 /tmp/share")?;
+        let devices = "<disk type='file' device='cdrom'><source file='/tmp/install.iso'/><target dev='hdc'/><readonly/></disk>
+                       <filesystem type='mount' accessmode='mapped'><source dir='/tmp/share'/><target dir='share'/></filesystem>";
+        site.define(0, "web", devices)?;
         site.sh(0, "virsh start web")?;
         expect_shortfall(site, "hostb lacks /tmp/install.iso")?;
         site.sh(1, "truncate -s 1M /tmp/install.iso")?;
+        expect_shortfall(site, "hostb lacks /tmp/share")?;
+        site.sh(1, "mkdir -m 777 /tmp/share")?;
         site.until(0, "luna ha /srv/vms")?;
 
         site.sh(1, "sed '/<uuid>/d' /srv/vms/web.def >namesake.xml; virsh define namesake.xml")?;
@@ -113,5 +117,26 @@ fn without_ha_a_protected_vm_starts_from_nothing_outdated() -> Result {
         }
         ensure!(site.sh(1, "shred -n 1 /srv/vms/.luna-protect/images/*; virsh start web")?.contains("started"));
         Ok(())
+    })
+}
+
+#[test]
+fn a_disk_in_a_storage_pool_needs_neither_a_refresh_nor_an_active_pool() -> Result {
+    const DEFINE_POOL: &str = "virsh pool-define-as vms dir --target /srv/vms; virsh pool-start vms; virsh pool-autostart vms";
+    Site::run(Layout::default(), |site| {
+        site.sh(1, DEFINE_POOL)?;
+        site.define(0, "web", "")?;
+        site.sh(0, DEFINE_POOL)?;
+        let by_pool = "s|disk type='file'|disk type='volume'|; s|source file=.*|source pool='vms' volume='web.raw'/>|";
+        site.sh(0, &format!("sed \"{by_pool}\" /srv/vms/web.def >pooled.xml; virsh define pooled.xml; virsh start web"))?;
+        site.await_running(0, "web")?;
+        site.until(0, "luna ha /srv/vms")?;
+        site.sh(0, "luna ha /srv/vms --drain hosta; luna ha /srv/vms --undrain hosta")?;
+        site.await_running(1, "web")?;
+
+        // libvirt does this to a pool whose refresh has failed.
+        site.sh(0, "virsh pool-destroy vms")?;
+        site.power_off(1)?;
+        site.await_running(0, "web")
     })
 }

@@ -36,6 +36,29 @@ fn a_hibernated_proxmox_guest_is_registered_without_its_saved_memory() -> Result
 }
 
 #[test]
+fn a_uid_stays_with_its_guest_and_is_not_given_to_a_copy() -> Result {
+    const META: &str = "meta: ctime=1780000000";
+    const IDENTITY: &str = ",rtime=1797000000123,uid=k3v7qzt2m5xw6hbd4nfa";
+    let lab = Lab::new("guests-uid", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    lab.new_vm(100)?;
+    host.write(CONFIGURATION, &format!("{META}\n{BOOTABLE}"))?;
+    host.protect("VOLUME/images --backup SHARE --run", &["images/100 protected"])?;
+
+    // An upgrade of Proxmox VE gives each guest its uid.
+    host.write(CONFIGURATION, &format!("memory: 1\n{META}{IDENTITY}\n{BOOTABLE}"))?;
+    host.run("vm restore SHARE 100 --replace --register")?.ok("restore")?;
+    let installed = fs::read_to_string(host.root.join(CONFIGURATION))?;
+    ensure!(installed.contains(&format!("{META}{IDENTITY}\n")) && !installed.contains("memory"), "{installed}");
+
+    host.protect("VOLUME/images --now", &["images/100 protected"])?;
+    host.run("vm restore SHARE 100 --as 900")?.ok("restore")?;
+    let copy = fs::read_to_string(host.root.join("etc/pve/qemu-server/900.conf"))?;
+    ensure!(copy.contains("name: web") && !copy.contains("uid=k3"), "{copy}");
+    lab.finish()
+}
+
+#[test]
 fn a_guest_keeps_the_history_that_it_had_as_part_of_a_directory() -> Result {
     let lab = Lab::new("guests-history", 1)?.with_second_site()?;
     let host = Platform::new(&lab, "host")?;

@@ -10,6 +10,7 @@ use luna_ha::admin::Objections;
 use luna_ha::drain::FormerVms;
 use luna_ha::report::Report;
 use luna_ha::{Priority, Settings, Volume, admin, drain, hook, service, shutdown};
+use serde::Serialize;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,8 +29,8 @@ Keep using virsh to define, start, stop and migrate VMs.
 Examples:
   luna ha /srv/vms --enable
   luna ha /srv/vms db1 --priority high --apart db
-  luna ha /srv/vms --drain hosta
-  luna ha /srv/vms --undrain hosta --return";
+  luna ha --drain hosta
+  luna ha --undrain hosta --return";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum PriorityArg {
@@ -67,7 +68,7 @@ fn parse_name(text: &str) -> Result<String, String> {
 #[command(group(ArgGroup::new("of_volume").conflicts_with_all(["vm", "of_vm"])))]
 #[command(group(ArgGroup::new("of_vm").multiple(true).requires("dir")))]
 pub struct HaArgs {
-    /// The mount point, which can be left out if there is only one Luna mount
+    /// The mount point, which can be left out if there is only one Luna mount; without it, --drain and --undrain apply to all volumes
     dir: Option<PathBuf>,
     /// The name or UUID of a libvirt domain
     vm: Option<String>,
@@ -181,17 +182,22 @@ impl HaArgs {
         }
     }
 
+    fn drain_or_undrain(&self, volumes: &[Volume]) -> Result<()> {
+        match (&self.drain, &self.undrain) {
+            (Some(host), _) => drain::drain(volumes, host),
+            (_, Some(host)) => drain::undrain(volumes, host, if self.returns_vms { FormerVms::Return } else { FormerVms::Stay }),
+            (None, None) => Ok(()),
+        }
+    }
+
     fn apply(&self, volume: &Volume) -> Result<()> {
+        self.drain_or_undrain(std::slice::from_ref(volume))?;
         if let Some(vm) = self.vm.as_ref().filter(|_| self.changes_settings()) {
             admin::configure(volume, vm, |settings| self.edit(settings))?;
         }
         match self {
             Self { enable: true, .. } => admin::enable(volume)?,
             Self { disable: true, .. } => admin::disable(volume)?,
-            Self { drain: Some(host), .. } => drain::drain(volume, host)?,
-            Self { undrain: Some(host), .. } => {
-                drain::undrain(volume, host, if self.returns_vms { FormerVms::Return } else { FormerVms::Stay })?
-            }
             Self { start_waiting: true, .. } => admin::start_waiting(volume)?,
             Self { vm: Some(vm), start: true, .. } => {
                 admin::start(volume, vm, if self.force { Objections::Override } else { Objections::Heed })?
@@ -238,6 +244,32 @@ fn print(dir: &Path, report: &Report) {
     table::print(["VM", "HOST", "SETTINGS", "STATE"].map(fitted), rows);
 }
 
+/// The report of one volume among several.
+#[derive(Serialize)]
+struct VolumeJson {
+    dir: String,
+    #[serde(flatten)]
+    report: Report,
+}
+
+fn drain_or_undrain_all(args: &HaArgs) -> Result<()> {
+    let volumes = Volume::all_with_policy()?;
+    args.drain_or_undrain(&volumes)?;
+    let mut reports = Vec::new();
+    for volume in &volumes {
+        let report = Report::read(volume)?;
+        if !args.json {
+            println!("{}{}", if reports.is_empty() { "" } else { "\n" }, escaped(volume.root()));
+            print(volume.root(), &report);
+        }
+        reports.push(VolumeJson { dir: volume.root().display().to_string(), report });
+    }
+    if args.json {
+        print_json(&reports);
+    }
+    Ok(())
+}
+
 /// Runs the command.
 pub fn run(args: &HaArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can see and change the high availability of VMs");
@@ -248,6 +280,10 @@ pub fn run(args: &HaArgs) -> Result<()> {
     if args.changes_vm() && args.vm.is_none() {
         let advice = "name the VM after the mount point, as in 'luna ha /srv/vms web --start'\n";
         clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, advice).exit();
+    }
+    let is_about_host = args.drain.is_some() || args.undrain.is_some();
+    if is_about_host && args.dir.is_none() && !args.changes_policy() && mounts::all_members()?.len() > 1 {
+        return drain_or_undrain_all(args);
     }
     let dir = args.dir.clone().map_or_else(|| mounts::chosen(None).map(|mount| mount.dir), Ok)?;
     mounts::holding(&dir)?.inspect(|mount| luna_client::looking::give_up_when_blocked(&mount.dir));

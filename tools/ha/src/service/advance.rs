@@ -3,6 +3,7 @@
 use crate::checking::Surroundings;
 use crate::store::Survey;
 use crate::volume::Volume;
+use luna_guests::PoolVolume;
 use luna_guests::domains::{Domain, Keeper};
 use luna_ha_core::{Record, Refusal};
 use luna_replication::sites::Sites;
@@ -21,6 +22,8 @@ struct Checked {
     record: Record,
     due: Option<Instant>,
     refusal: Option<Refusal>,
+    /// Those of a VM that this host could start.
+    pool_volumes: Vec<PoolVolume>,
 }
 
 #[derive(Default)]
@@ -47,10 +50,12 @@ impl Checks {
         if record.is_down(&volume.members()) {
             self.sites.take_if(|(time, _)| time.elapsed() > RETRY_DELAY);
         }
-        let refusal = self.surroundings(volume, keeper, domains).refusal(uuid, record);
+        let admission = self.surroundings(volume, keeper, domains).admit(uuid, record);
+        let pool_volumes = admission.as_ref().map_or_default(|domain| domain.traits().pool_volumes.clone());
+        let refusal = admission.err();
         let may_start = refusal.is_none();
         let due = (!may_start).then(|| Instant::now() + RETRY_DELAY);
-        self.checked.insert(uuid.to_owned(), Checked { record: record.clone(), due, refusal });
+        self.checked.insert(uuid.to_owned(), Checked { record: record.clone(), due, refusal, pool_volumes });
         may_start
     }
 
@@ -79,6 +84,10 @@ impl Checks {
                 break;
             }
         }
+    }
+
+    pub(super) fn pool_volumes(&self) -> impl Iterator<Item = &PoolVolume> {
+        self.checked.values().flat_map(|checked| &checked.pool_volumes)
     }
 
     pub(super) fn refusals(&self) -> BTreeMap<String, Refusal> {

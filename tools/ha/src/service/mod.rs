@@ -4,6 +4,7 @@ mod advance;
 mod haste;
 mod inquiry;
 mod local_vms;
+mod pools;
 mod presence;
 mod rounds;
 mod worker;

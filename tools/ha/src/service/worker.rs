@@ -6,6 +6,7 @@
 use super::advance::Checks;
 use super::inquiry::Inquiry;
 use super::local_vms::LocalVms;
+use super::pools::Pools;
 use super::presence::{Prober, announce};
 use super::rounds;
 use crate::doubts::{self, Return};
@@ -43,6 +44,7 @@ struct Worker {
     local: LocalVms,
     prober: Prober,
     checks: Checks,
+    pools: Pools,
     /// The mount for which it has looked for a cold start.
     examined: Option<Membership>,
     demand: Option<JoinHandle<()>>,
@@ -97,6 +99,11 @@ impl Worker {
         let has_new_daemon = self.membership != Some(volume.membership);
         if has_new_daemon {
             self.register_with_daemon(volume)?;
+            self.pools = Pools::default();
+        }
+        // libvirt reads each image, and that would not count as background work.
+        if volume.require_settled().is_ok() {
+            self.pools.update(&volume.root, self.checks.pool_volumes());
         }
         let is_renewal = self.scheduler.take_renewal() || has_new_daemon;
         self.refresh(volume, is_renewal)?;

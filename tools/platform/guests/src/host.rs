@@ -15,6 +15,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, SystemTime};
 
+/// The connection to the libvirt of this host.
+pub const LOCAL_URI: &str = "qemu:///system";
 /// For a request that makes neither libvirt nor the guest do any work.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A larger copy would count as a disk image.
@@ -52,7 +54,7 @@ impl Host {
     pub(crate) fn run_virsh(&self, arguments: &[&str], timeout: Duration) -> Result<Output> {
         let mut command = Command::new(&self.virsh);
         // The administrator's default connection may lead to another host.
-        command.env("VIRSH_DEFAULT_CONNECT_URI", "qemu:///system");
+        command.env("VIRSH_DEFAULT_CONNECT_URI", LOCAL_URI);
         run(command, arguments, timeout)
     }
 

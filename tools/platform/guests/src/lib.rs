@@ -8,6 +8,7 @@ mod agent;
 mod configurations;
 pub mod domains;
 mod drafts;
+mod elements;
 mod firmware;
 mod freezing;
 mod guest;
@@ -18,8 +19,10 @@ mod naming;
 pub mod owners;
 mod placement;
 mod platforms;
+mod pools;
 mod proxmox;
 pub mod recovery;
+mod requirements;
 mod saving;
 mod sharing;
 pub mod storage_config;
@@ -29,7 +32,7 @@ pub mod watchdog;
 
 pub use drafts::Request;
 pub use freezing::Frozen;
-pub use host::{Host, virsh_of_user};
+pub use host::{Host, LOCAL_URI, virsh_of_user};
 pub use identities::Superseded;
 use luna_client::images::defect::Defect;
 use luna_client::images::vm::{Role, VmFiles};
@@ -37,6 +40,7 @@ pub use placement::Interest;
 use std::path::{Path, PathBuf};
 pub use store::hosts::Hosts;
 pub use store::versions::firmware_notes;
+pub use traits::PoolVolume;
 
 /// A defect for each disk that a configuration saved in `directory` needs, but that is not in it.
 pub fn disks_elsewhere(directory: &Path) -> Vec<Defect> {

@@ -1,27 +1,24 @@
 //! The domains of libvirt. Their XML is read from libvirt's own files where possible, which saves a virsh process for each one.
 //!
-//! Invariant: only this file reads that XML, and only `recovery/domain.rs` edits it.
+//! Invariant: only this file, `elements.rs` and `requirements.rs` read the XML of domains, and only `recovery/domain.rs` edits it.
 
+use crate::elements::{child, path_of};
 use crate::guest::{Disk, Guest, GuestId, Medium, Mirror, State};
 use crate::host::{Host, entries};
-use crate::traits::{Activity, Traits};
+use crate::requirements;
+use crate::traits::{Activity, PoolVolume, Traits};
 use anyhow::{Context, Result, ensure};
 use luna_client::images::{Format, is_medium};
 use luna_client::vms::description::Layer;
 use roxmltree::{Document, Node};
-use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 pub(crate) const DEFINITIONS: &str = "etc/libvirt/qemu";
 pub(crate) const STATES: &str = "run/libvirt/qemu";
-/// Only the first has transient pools.
-const POOLS: [&str; 2] = ["run/libvirt/storage", "etc/libvirt/storage"];
 const TPM_STATES: &str = "var/lib/libvirt/swtpm";
 pub(crate) const BOOT_FILES: [&str; 4] = ["loader", "kernel", "initrd", "dtb"];
-/// Luna's hook makes `/dev/luna/PATH` the block device of the image `/PATH`.
-pub(crate) const DEVICE_LINKS: &str = "/dev/luna";
 const MAX_LISTING_TIME: Duration = Duration::from_secs(30);
 
 /// Which XML of which domains is wanted.
@@ -36,34 +33,6 @@ pub(crate) enum View {
 /// Escapes text for XML in the same way as libvirt.
 pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\'', "&apos;").replace('"', "&quot;")
-}
-
-/// Only direct children are searched, because `<backingStore>` and `<mirror>` have `<source>` elements of their own.
-pub(crate) fn child<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
-    node.children().find(|child| child.has_tag_name(name))
-}
-
-fn pool_directory(host: &Host, pool: &str) -> Option<PathBuf> {
-    let file_name = (!pool.contains('/')).then(|| format!("{pool}.xml"))?;
-    let text = POOLS.iter().find_map(|directory| fs::read_to_string(host.root.join(directory).join(&file_name)).ok())?;
-    let document = Document::parse(&text).ok()?;
-    Some(child(document.descendants().find(|node| node.has_tag_name("target"))?, "path")?.text()?.into())
-}
-
-impl Host {
-    /// The names of libvirt's storage pools, each with its directory.
-    pub fn pools(&self) -> BTreeMap<String, Option<PathBuf>> {
-        let files = POOLS.iter().flat_map(|directory| entries(&self.root.join(directory)).unwrap_or_default());
-        let name_of = |file: PathBuf| Some(file.file_name()?.to_str()?.strip_suffix(".xml")?.to_owned());
-        files.filter_map(name_of).map(|name| (name.clone(), pool_directory(self, &name))).collect()
-    }
-}
-
-pub(crate) fn path_of(host: &Host, source: Node<'_, '_>) -> Option<PathBuf> {
-    match source.attribute("file").or(source.attribute("dev")).map(Path::new) {
-        Some(path) => Some(Path::new("/").join(path.trim_prefix(DEVICE_LINKS))),
-        None => Some(pool_directory(host, source.attribute("pool")?).unwrap_or_default().join(source.attribute("volume")?)),
-    }
 }
 
 /// libvirt does not probe: without a type, the image is raw.
@@ -126,24 +95,17 @@ fn activity(status: Node<'_, '_>) -> Activity {
     }
 }
 
+fn pool_volume(source: Node<'_, '_>) -> Option<PoolVolume> {
+    Some(PoolVolume { pool: source.attribute("pool")?.to_owned(), name: source.attribute("volume")?.to_owned() })
+}
+
 fn parse_traits(host: &Host, domain: Node<'_, '_>) -> Traits {
     let devices = child(domain, "devices").into_iter().flat_map(|devices| devices.children());
     let drives = devices.clone().filter(|device| device.has_tag_name("disk"));
     let disks = drives.clone().filter(|disk| child(*disk, "readonly").is_none());
     let sources = drives.flat_map(|drive| drive.descendants()).filter(|node| node.has_tag_name("source"));
-    let is_required = |source: &Node<'_, '_>| {
-        let is_of_block_job = source.ancestors().any(|above| above.has_tag_name("mirror"));
-        source.attribute("startupPolicy") != Some("optional") && !is_of_block_job
-    };
-    let boot_files = child(domain, "os").into_iter().flat_map(|os| BOOT_FILES.map(|name| child(os, name))).flatten();
-    let programs = boot_files.chain(devices.clone().filter(|device| device.has_tag_name("emulator"))).filter_map(|node| node.text());
-    let connections = |kind: &str, attribute: &str| {
-        let interfaces = devices.clone().filter(|device| device.has_tag_name("interface") && device.attribute("type") == Some(kind));
-        Vec::from_iter(interfaces.filter_map(|interface| child(interface, "source")?.attribute(attribute)).map(str::to_owned))
-    };
     let is_fixed_owner = |node: Node<'_, '_>| node.attribute("model") == Some("dac") && node.attribute("relabel") == Some("no");
     let is_direct = |driver: Node<'_, '_>| matches!(driver.attribute("cache"), Some("none" | "directsync"));
-    let pool_volume = |source: Node<'_, '_>| Some((source.attribute("pool")?.to_owned(), source.attribute("volume")?.to_owned()));
     let mut namespaces = domain.descendants().filter_map(|node| node.tag_name().namespace());
     let text = |name| child(domain, name)?.text();
     Traits {
@@ -156,14 +118,7 @@ fn parse_traits(host: &Host, domain: Node<'_, '_>) -> Traits {
         is_uncached: disks.clone().all(|disk| child(disk, "driver").is_some_and(is_direct)),
         keeps_owners: disks.clone().all(|disk| disk.descendants().any(is_fixed_owner)),
         selects_uefi: child(domain, "os").is_some_and(|os| os.attribute("firmware") == Some("efi")),
-        required_files: sources
-            .clone()
-            .filter(is_required)
-            .filter_map(|source| path_of(host, source))
-            .chain(programs.map(PathBuf::from))
-            .collect(),
-        interfaces: [connections("bridge", "bridge"), connections("direct", "dev")].concat(),
-        networks: connections("network", "network"),
+        requirements: requirements::of_domain(host, domain),
         pool_volumes: sources.filter_map(pool_volume).collect(),
     }
 }
@@ -321,6 +276,7 @@ pub(crate) fn guests(host: &Host, view: View, is_wanted: &dyn Fn(&GuestId) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::path::Path;
 
     fn domain(os: &str, devices: &str) -> Guest {
         let xml = format!("<domain><name>a</name><uuid>u</uuid><os>{os}</os><devices>{devices}</devices></domain>");

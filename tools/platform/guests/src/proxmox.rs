@@ -148,6 +148,11 @@ pub(crate) fn smbios_uuid(configuration: &[u8]) -> Option<String> {
     values_of(&String::from_utf8_lossy(configuration), "smbios").find_map(|list| option(list, "uuid").map(String::from))
 }
 
+/// The identity that Proxmox VE gives each guest from version 9.2.33 on. It is unique in a cluster, and a restore keeps it.
+pub(crate) fn uid(configuration: &[u8]) -> Option<String> {
+    values_of(&String::from_utf8_lossy(configuration), "meta").last().and_then(|list| option(list, "uid").map(String::from))
+}
+
 /// A container has its MAC address in the option `hwaddr`, and a VM in the one that names the model.
 pub(crate) fn mac_addresses(configuration: &[u8]) -> BTreeSet<String> {
     let is_address = |word: &&str| word.len() == "00:00:00:00:00:00".len() && word.split(':').all(|part| part.len() == 2);

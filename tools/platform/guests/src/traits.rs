@@ -2,6 +2,30 @@
 
 use std::path::PathBuf;
 
+/// Something without which a domain does not start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Requirement {
+    /// A file, directory, socket or device.
+    Path(PathBuf),
+    /// A FIFO, or a pair with the further extensions `in` and `out`.
+    Pipe(PathBuf),
+    /// A bridge or another network interface.
+    Interface(String),
+    /// A virtual network, which must be active.
+    Network(String),
+    NetworkFilter(String),
+    Pool(String),
+    /// The UUID or the usage of a secret.
+    Secret(String),
+}
+
+/// A disk or a medium as `<source pool= volume=>` names it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PoolVolume {
+    pub(crate) pool: String,
+    pub(crate) name: String,
+}
+
 /// What libvirt has last noted about a domain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Activity {
@@ -37,12 +61,8 @@ pub struct Traits {
     pub keeps_owners: bool,
     /// libvirt chooses a UEFI firmware for it.
     pub(crate) selects_uefi: bool,
-    /// The programs, firmware, media and images without which it does not start.
-    pub(crate) required_files: Vec<PathBuf>,
-    /// The bridges and other interfaces of the host that it is connected to.
-    pub(crate) interfaces: Vec<String>,
-    /// The virtual networks of libvirt that it is connected to.
-    pub(crate) networks: Vec<String>,
-    /// Each storage pool with the volume that it takes from there.
-    pub(crate) pool_volumes: Vec<(String, String)>,
+    /// What the host must have for it to start.
+    pub(crate) requirements: Vec<Requirement>,
+    /// The disks and media that it names by their storage pools.
+    pub pool_volumes: Vec<PoolVolume>,
 }

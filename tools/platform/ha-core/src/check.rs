@@ -103,9 +103,9 @@ pub enum Refusal {
     Doubt(Doubt),
     /// See [`Facts::is_name_taken`].
     NameTaken,
-    /// The host lacks this file.
+    /// The host lacks this file, or this storage pool or secret of libvirt.
     MissingFile(String),
-    /// The host lacks this bridge, interface or network.
+    /// The host lacks this bridge, interface, network or network filter.
     MissingNetwork(String),
     /// Neither the host nor the volume has a definition.
     NoDefinition,

@@ -95,6 +95,8 @@ pub struct SavedFile {
 #[serde(default)]
 pub struct GuestFacts {
     pub(crate) uuids: BTreeSet<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) uid: Option<String>,
     pub(crate) is_container: Option<bool>,
     pub(crate) addresses: BTreeSet<String>,
     pub(crate) names: BTreeSet<String>,

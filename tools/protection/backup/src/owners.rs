@@ -27,6 +27,7 @@ impl GuestFacts {
         let name = if sighting.kind == Kind::Domain { Some(&sighting.id) } else { sighting.name.as_ref().or(claim) };
         Self {
             uuids: sighting.uuid.iter().cloned().collect(),
+            uid: sighting.uid.clone(),
             is_container: sighting.is_defined().then_some(sighting.kind == Kind::Container),
             addresses: sighting.addresses.clone(),
             names: name.into_iter().cloned().collect(),
@@ -51,7 +52,12 @@ impl BackupSet {
             }
             Some(_) => {
                 let kind = if facts.is_container == Some(true) { Kind::Container } else { Kind::ProxmoxVm };
-                Sighting { uuid: facts.uuids.into_iter().next(), addresses: facts.addresses, ..Sighting::of_names(kind, &backup.names) }
+                Sighting {
+                    uuid: facts.uuids.into_iter().next(),
+                    uid: facts.uid,
+                    addresses: facts.addresses,
+                    ..Sighting::of_names(kind, &backup.names)
+                }
             }
         };
         Sighting { images, ..sighting }

@@ -131,9 +131,10 @@ impl Domain {
         directories.iter().any(|directory| entries(directory).is_ok_and(|files| !files.is_empty()))
     }
 
-    /// Since when libvirt is to start it at boot.
+    /// Since when libvirt is to start it at each boot, or at the next one. libvirt removes the link for the latter only after the start.
     pub fn autostart_since(&self, host: &Host) -> Option<SystemTime> {
-        modified(&file_of(host, &format!("{DEFINITIONS}/autostart"), &self.name))
+        let link = file_of(host, &format!("{DEFINITIONS}/autostart"), &self.name);
+        [link.with_added_extension("once"), link].iter().filter_map(|link| modified(link)).min()
     }
 
     /// The file of its managed save, if it has one.

@@ -6,9 +6,12 @@
 
 use super::domain::Domain;
 use super::keeper::{Keeper, Replace};
+use crate::elements::DEVICE_LINKS;
 use crate::guest::Disk;
 use crate::host::{entries, modified};
-use crate::libvirt::{DEVICE_LINKS, parse_revert};
+use crate::libvirt::{escape, parse_revert};
+use crate::pools::pool_definition;
+use crate::traits::Requirement;
 use anyhow::Result;
 use luna_client::images::vm::FileId;
 use luna_client::jobs::{JobStore, short_hash};
@@ -23,6 +26,9 @@ use std::time::SystemTime;
 
 const DIRECTORY: &str = "images";
 const SNAPSHOTS: &str = "var/lib/libvirt/qemu/snapshot";
+const SECRETS: &str = "etc/libvirt/secrets";
+const ACTIVE_NETWORKS: &str = "run/libvirt/network";
+const NETWORK_FILTERS: &str = "etc/libvirt/nwfilter";
 /// Local files get their times from a coarser clock.
 const CLOCK_TICK_MS: i64 = 50;
 /// The daemon learns of the writes to an attached image up to a second later.
@@ -81,7 +87,8 @@ impl Keeper {
     /// A file system that could hang is not asked.
     fn is_missing(&self, path: &Path) -> bool {
         let resolved = self.volume.resolver.resolve(path);
-        resolved.place != Place::Foreign && matches!(resolved.path.try_exists(), Ok(false))
+        let may_hang = resolved.place == Place::Foreign && !resolved.path.starts_with("/dev");
+        !may_hang && matches!(resolved.path.try_exists(), Ok(false))
     }
 
     /// Applies [`Images::begin`] or [`Images::observe`] with the live disks of a domain.
@@ -169,19 +176,37 @@ impl Keeper {
         self.firmware_updates(domain, Replace::OutdatedUnlessDeleted).is_ok_and(|updates| !updates.is_empty())
     }
 
-    /// A file of the definition that this host lacks. It does not look for those that are known to exist.
-    pub fn missing_file(&self, domain: &Domain, is_known: impl Fn(&Path) -> bool) -> Option<String> {
-        let mut files = domain.traits().required_files.iter().filter(|path| path.is_absolute() && !is_known(path));
-        files.find(|path| self.is_missing(path)).map(|path| text(path))
+    /// An ephemeral secret has no file.
+    fn lacks_secret(&self, name: &str) -> bool {
+        let files = entries(&self.host.root.join(SECRETS)).unwrap_or_default();
+        let is_its_file = |file: &PathBuf| file.file_stem().is_some_and(|uuid| uuid.eq_ignore_ascii_case(name));
+        let has_its_usage = |file: &PathBuf| fs::read_to_string(file).is_ok_and(|xml| xml.contains(&format!(">{}<", escape(name))));
+        let is_stored = files.iter().any(is_its_file) || files.iter().any(has_its_usage);
+        !is_stored && self.host.ask_virsh(&["secret-list", "--ephemeral"]).is_ok_and(|list| !list.contains(name))
     }
 
-    /// An interface that this host lacks, or a network of libvirt that is not active on it.
+    /// A file, storage pool or secret of the definition that this host lacks. It does not look for the files that are known to exist.
+    pub fn missing_file(&self, domain: &Domain, is_known: impl Fn(&Path) -> bool) -> Option<String> {
+        domain.traits().requirements.iter().find_map(|requirement| match requirement {
+            Requirement::Path(path) if !is_known(path) && self.is_missing(path) => Some(text(path)),
+            Requirement::Pipe(path) if self.is_missing(path) && self.is_missing(&path.with_added_extension("in")) => Some(text(path)),
+            Requirement::Pool(name) if pool_definition(&self.host, name).is_none() => Some(format!("the storage pool {name}")),
+            Requirement::Secret(name) if self.lacks_secret(name) => Some(format!("the secret {name}")),
+            _ => None,
+        })
+    }
+
+    /// An interface or a network filter that this host lacks, or a network of libvirt that is not active on it.
     pub fn missing_network(&self, domain: &Domain) -> Option<String> {
         // sysfs may show another network namespace.
         let table = fs::read_to_string("/proc/thread-self/net/dev").ok()?;
         let has_interface = |name: &str| table.lines().filter_map(|line| line.split_once(':')).any(|(own, _)| own.trim() == name);
-        let is_active = |name: &str| self.host.root.join(format!("run/libvirt/network/{name}.xml")).exists();
-        let traits = domain.traits();
-        traits.interfaces.iter().find(|name| !has_interface(name)).or(traits.networks.iter().find(|name| !is_active(name))).cloned()
+        let has_file = |directory: &str, name: &str| self.host.root.join(format!("{directory}/{name}.xml")).exists();
+        domain.traits().requirements.iter().find_map(|requirement| match requirement {
+            Requirement::Interface(name) if !has_interface(name) => Some(name.clone()),
+            Requirement::Network(name) if !has_file(ACTIVE_NETWORKS, name) => Some(name.clone()),
+            Requirement::NetworkFilter(name) if !has_file(NETWORK_FILTERS, name) => Some(format!("filter {name}")),
+            _ => None,
+        })
     }
 }

@@ -1,6 +1,6 @@
 //! The libvirt domains of this host for the check before each start and for high availability, and their way into and out of the store.
 //!
-//! Invariant: only [`Keeper::install`] and [`Keeper::retire`] call libvirt, so its hook can use all the rest.
+//! Invariant: only [`Keeper::install`], [`Keeper::retire`] and [`Keeper::missing_file`] call libvirt, so its hook can use all the rest.
 
 mod domain;
 mod facts;

@@ -66,7 +66,7 @@ pub fn explain(refusal: &Refusal, name: &str, host: &str, root: &Path) -> Explan
         ),
         Refusal::MissingFile(file) => (
             format!("{host} lacks {file}"),
-            "provide that file, with the same mount points on all hosts, or remove it from the definition".into(),
+            "provide that there, with the same mount points on all hosts, or remove it from the definition".into(),
         ),
         Refusal::MissingNetwork(network) => (format!("{host} lacks the network {network}"), "create or start that there".into()),
         Refusal::NoDefinition => ("the volume has no definition of it".into(), "define it and start it with virsh".into()),

@@ -47,6 +47,7 @@ impl Guest {
                 kind: if self.is_container() { Kind::Container } else { Kind::ProxmoxVm },
                 id: id.to_string(),
                 uuid: proxmox::smbios_uuid(&self.configuration),
+                uid: proxmox::uid(&self.configuration),
                 addresses: proxmox::mac_addresses(&self.configuration),
                 name: self.title.clone(),
                 ..Sighting::default()

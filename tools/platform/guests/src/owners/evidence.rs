@@ -37,6 +37,9 @@ pub struct Sighting {
     pub id: String,
     /// The UUID of a domain, or of a VM's SMBIOS. A container has none.
     pub uuid: Option<String>,
+    /// The identity that Proxmox VE has given the guest, unless its configuration predates those.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uid: Option<String>,
     /// The MAC addresses that Proxmox VE has generated for the guest.
     pub addresses: BTreeSet<String>,
     /// The name of a Proxmox VE VM, or the host name of a container.
@@ -56,6 +59,8 @@ pub(super) enum Evidence {
     FirstDefinition,
     /// The guest was defined anew on its own disks, under another name or ID.
     DisksUnderOtherName,
+    /// Proxmox VE has restored the guest under another ID. This is weak, because `luna vm restore --as` of 0.7.0 copied the uid.
+    UidUnderOtherId,
     /// They have one ID, and nothing tells them apart.
     Name,
     /// They have one ID and a common MAC address.
@@ -64,6 +69,8 @@ pub(super) enum Evidence {
     Disks,
     /// They have one UUID.
     Uuid,
+    /// They have one ID and one uid.
+    Uid,
     /// They are equal.
     Unchanged,
 }
@@ -124,12 +131,21 @@ pub(super) fn evidence(earlier: &Sighting, later: &Sighting) -> Option<Evidence>
 
 fn between_definitions(earlier: &Sighting, later: &Sighting) -> Option<Evidence> {
     let has_same_id = earlier.kind == later.kind && earlier.id == later.id;
+    let has_same_disks = later.has_disks_of(earlier);
+    if let (Some(earlier_uid), Some(later_uid)) = (&earlier.uid, &later.uid) {
+        // Where Proxmox VE has decided, only the disks can still tie two guests together.
+        return match (earlier_uid == later_uid, has_same_id) {
+            (true, true) => Some(Evidence::Uid),
+            (true, false) => Some(Evidence::UidUnderOtherId),
+            (false, true) => has_same_disks.then_some(Evidence::Disks),
+            (false, false) => has_same_disks.then_some(Evidence::DisksUnderOtherName),
+        };
+    }
     // qmrestore gives a second guest the same SMBIOS UUID.
     let is_uuid_unique = has_same_id || (earlier.kind, later.kind) == (Kind::Domain, Kind::Domain);
     if is_uuid_unique && earlier.uuid.is_some() && earlier.uuid == later.uuid {
         return Some(Evidence::Uuid);
     }
-    let has_same_disks = later.has_disks_of(earlier);
     if has_same_id && has_same_disks {
         return Some(Evidence::Disks);
     }
@@ -171,7 +187,7 @@ pub fn owners_of(copies: &[(Option<GuestNumber>, &Sighting)]) -> Vec<GuestNumber
 pub(super) mod tests {
     use super::*;
 
-    /// A digit is an image, `u` begins a UUID, `@` a MAC address, `#` an ID, and `+` the number of the first backup of a job.
+    /// A digit is an image, `u` begins a UUID, `=` a uid, `@` a MAC address, `#` an ID, and `+` the number of the first backup of a job.
     pub(in crate::owners) fn sighting(words: &str) -> Sighting {
         let mut sighting = Sighting { kind: Kind::Directory, id: "images/100".into(), ..Sighting::default() };
         for word in words.split_whitespace() {
@@ -183,6 +199,7 @@ pub(super) mod tests {
             match word.as_bytes()[0] {
                 b'0'..=b'9' => sighting.images.extend(FileId::from_token(&format!("{word}:1"))),
                 b'u' => sighting.uuid = Some(word.into()),
+                b'=' => sighting.uid = Some(word.into()),
                 b'@' => _ = sighting.addresses.insert(word.into()),
                 b'#' => sighting.id = word[1..].into(),
                 b'+' => sighting.first_copy = word.parse().expect("a number"),
@@ -221,6 +238,12 @@ pub(super) mod tests {
         ("a container that is restored, and then renamed", "container wiki 1, container wiki 2, container docs 2", "000"),
         ("one that gets both at once", "container wiki @a 1, container docs @a 2", "00"),
         ("a reused host name", "container wiki @a 1, container wiki @b 2", "01"),
+        ("a successor with the same host name and address", "container =a wiki @a 1, container =b wiki @a 2", "01"),
+        ("a successor with the same SMBIOS UUID", "vm =a ua 1, vm =b ua 2", "01"),
+        ("a container that keeps only its uid", "container =a wiki @a 1, container =a docs @b 2", "00"),
+        ("a restore by Proxmox VE under another ID", "vm =a ua 1, vm #200 =a ua 2", "00"),
+        ("a guest that gets a uid", "vm ua 1, vm =a ua 1, vm =a ub 2", "000"),
+        ("a uid that an older node has dropped", "vm =a ua 1, vm =b ua 1", "00"),
         ("a container after a VM", "vm wiki 1, container wiki 2", "01"),
         ("an image that is replaced", "1, 2", "00"),
         ("a forgotten VM", "+1 1, +2 2, +2 3", "011"),

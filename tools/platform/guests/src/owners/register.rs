@@ -126,8 +126,8 @@ impl Register {
         let mut taken = BTreeSet::new();
         for (evidence, position, index) in firm_claims.into_iter().chain(claims.into_iter().rev()) {
             let number = self.entries[position].number;
-            // A rescue VM has the disks of a guest that still exists.
-            let is_rescue = evidence == Evidence::DisksUnderOtherName
+            // A rescue VM has the disks of a guest that still exists, or is a copy with its uid.
+            let is_rescue = matches!(evidence, Evidence::DisksUnderOtherName | Evidence::UidUnderOtherId)
                 && self.entries.iter().any(|entry| entry.number == number && is_defined_elsewhere(&entry.sighting));
             if decided[index].is_none() && !is_rescue && taken.insert(number) {
                 decided[index] = Some((number, evidence));
@@ -199,6 +199,7 @@ mod tests {
                 false,
                 "0010",
             ),
+            ("a copy with the uid of its original", "vm =a ua 1, vm #900 =a ub 2 & vm =a ua 1, vm #900 =a ub 2 3", false, "0101"),
             ("one on another host", "domain #web ua 1, domain #rescue ub 1", true, "01"),
             ("a new definition beside an outdated one", "domain #web ua 1, domain #web ub 1", true, "00"),
             ("a disk and a name that are taken over", "domain #db ua 1, domain #db ub 1 & domain #old ua", false, "010"),

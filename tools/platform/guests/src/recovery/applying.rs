@@ -10,7 +10,7 @@ use super::stored::describe;
 use super::stored_state::stored_state;
 use crate::domains::forget_left_images;
 use crate::firmware::Firmware;
-use crate::guest::GuestId;
+use crate::guest::{Guest, GuestId};
 use crate::host::{read_file, replace};
 use crate::owners::Sighting;
 use crate::owners::census::ids_of;
@@ -162,6 +162,12 @@ impl Recovery {
         self.history(&store, adapted)?.archive(suffix, old, new)
     }
 
+    /// Whether a guest of this Proxmox VE cluster has the uid of this restored one.
+    fn is_uid_taken(&self, guest: &Guest) -> bool {
+        let uid = guest.sighting().uid;
+        uid.is_some() && self.known.iter().filter_map(|known| known.local.as_ref()).any(|other| other.sighting().uid == uid)
+    }
+
     /// Returns where it has kept what it has replaced.
     fn apply(&self, step: &Step) -> Result<Option<PathBuf>> {
         let host = &self.site.host;
@@ -188,10 +194,16 @@ impl Recovery {
                 let guest = &adapted.guest;
                 let mut content = guest.with_generation_id(&random_uuid()).unwrap_or_else(|| guest.configuration.clone());
                 let Some(present) = adapted.subject.and_then(|subject| self.known[subject].local.as_ref()) else {
+                    if self.is_uid_taken(guest) {
+                        content = configuration::without_identity(&content);
+                    }
                     return host.define(guest, &content).map(|()| None);
                 };
                 if matches!(guest.id, GuestId::Proxmox(_)) {
                     content = configuration::with_snapshots_of(&content, &present.configuration);
+                    if present.sighting().uid.is_some() || self.is_uid_taken(guest) {
+                        content = configuration::with_identity_of(&content, &present.configuration);
+                    }
                 }
                 let kept = self.archive(adapted, DEFINITION_SUFFIX, &present.configuration, &content)?;
                 host.redefine(present, &content).map(|()| Some(kept))

@@ -12,6 +12,8 @@ const STALE_KEY_PREFIX: &str = "running";
 /// A new guest would share these with its original. All keys are given without their numbers.
 const HOST_DEVICE_KEYS: [&str; 11] = ["net", "hostpci", "usb", "dev", "mp", "virtiofs", "ivshmem", "parallel", "args", "hookscript", "lxc"];
 const ORIGINAL_ONLY_KEYS: [&str; 4] = ["onboot", "protection", "unused", "template"];
+/// The members of the setting `meta` that identify a guest. The others pin the machine version of Windows.
+const IDENTITY_MEMBERS: [&str; 2] = ["rtime=", "uid="];
 
 fn key_of(line: &[u8]) -> &str {
     line.split(|byte| *byte == b':').next().and_then(|key| str::from_utf8(key).ok()).unwrap_or_default()
@@ -60,6 +62,33 @@ pub(super) fn with_generation_id(text: &[u8], id: &str) -> Option<Vec<u8>> {
     Some(current.chain([sections(text)]).flatten().copied().collect())
 }
 
+fn is_identity(member: &&str) -> bool {
+    IDENTITY_MEMBERS.iter().any(|name| member.starts_with(name))
+}
+
+fn meta_members(text: &[u8]) -> impl Iterator<Item = &str> {
+    current_lines(text).filter(|line| key_of(line) == "meta").last().and_then(value_of).unwrap_or_default().split(',')
+}
+
+/// The configuration with the identity that `other` has in place of its own.
+pub(super) fn with_identity_of(text: &[u8], other: &[u8]) -> Vec<u8> {
+    let kept = meta_members(text).filter(|member| !member.is_empty() && !is_identity(member));
+    let members = Vec::from_iter(kept.chain(meta_members(other).filter(is_identity)));
+    let meta = if members.is_empty() { String::new() } else { format!("meta: {}\n", members.join(",")) };
+    let mut current = Vec::from_iter(current_lines(text));
+    // Proxmox VE sorts the settings, which follow the description.
+    let position = current.iter().position(|line| !line.starts_with(b"#") && key_of(line) >= "meta");
+    current.retain(|line| key_of(line) != "meta");
+    let is_complete = |line: &&[u8]| line.ends_with(b"\n");
+    current.insert(position.unwrap_or_else(|| current.iter().copied().filter(is_complete).count()), meta.as_bytes());
+    current.into_iter().chain([sections(text)]).flatten().copied().collect()
+}
+
+/// Proxmox VE gives such a guest a new identity when it next writes the configuration.
+pub(super) fn without_identity(text: &[u8]) -> Vec<u8> {
+    with_identity_of(text, b"")
+}
+
 /// The snapshots of the `present` configuration still exist on the volume, so Proxmox VE must not forget them.
 pub(super) fn with_snapshots_of(restored: &[u8], present: &[u8]) -> Vec<u8> {
     let mut text = [restored.trim_ascii_end(), b"\n"].concat();
@@ -85,7 +114,11 @@ fn moved_disk(value: &str, disk: &Disk, image: &Path, volume_id: Option<String>)
 /// `volume_id` names an image by its storage.
 pub(super) fn relocate(guest: &Guest, relocation: &Relocation<'_>, volume_id: &dyn Fn(&Path) -> Option<String>) -> Edited {
     let mut edited = Edited { text: Vec::new(), removed_devices: Vec::new() };
-    for line in lines(&bootable(&guest.configuration)) {
+    let mut text = bootable(&guest.configuration);
+    if relocation.new_uuid.is_some() {
+        text = without_identity(&text);
+    }
+    for line in lines(&text) {
         let key = key_of(line);
         let value = value_of(line).unwrap_or_default();
         let family = key.split(|character: char| character.is_ascii_digit() || character == '.').next().unwrap_or_default();
@@ -123,15 +156,34 @@ mod tests {
 
     #[test]
     fn a_new_guest_has_its_own_name_uuid_and_disks_and_no_network() {
-        let original = "cores: 2\nide2: vms:100/vm-100-cloudinit.qcow2,media=cdrom\nname: web\nnet0: virtio\nonboot: 1\nparent: a\n\
+        let original = "cores: 2\nide2: vms:100/vm-100-cloudinit.qcow2,media=cdrom\nmeta: ctime=1,rtime=2,uid=a\nname: web\nnet0: virtio\nonboot: 1\nparent: a\n\
             scsi0: vms:100/a.raw,size=1G\nscsi1: vms:100/b.qcow2\nscsi2: lvm:vm-100-disk-2\nsmbios1: uuid=1-1\nunused0: vms:100/c.raw\n[a]\ncores: 1\n";
         let guest = proxmox::parse(GuestId::Proxmox(100), original.as_bytes(), &Storages::default()).expect("a guest");
         let target = |_: &str, path: &Path| Target::Moved(Path::new("/new").join(path));
         let volume_id = |image: &Path| image.ends_with("a.raw").then(|| "vms:900/a.raw".to_owned());
         let edited = relocate(&guest, &Relocation { name: "900", new_uuid: Some("2-2"), present_uuid: None, target: &target }, &volume_id);
-        let expected = "cores: 2\nname: web-900\nscsi0: vms:900/a.raw,size=1G\nscsi1: /new/b.qcow2,format=qcow2\nsmbios1: uuid=2-2\n";
+        let expected =
+            "cores: 2\nmeta: ctime=1\nname: web-900\nscsi0: vms:900/a.raw,size=1G\nscsi1: /new/b.qcow2,format=qcow2\nsmbios1: uuid=2-2\n";
         assert_eq!(String::from_utf8_lossy(&edited.text), expected);
         assert_eq!(edited.removed_devices, ["ide2", "net0", "scsi2"]);
+    }
+
+    #[test]
+    fn the_identity_changes_and_the_rest_of_meta_stays() {
+        let present = "meta: ctime=9,rtime=2,uid=b\n[a]\nmeta: uid=c\n";
+        for (saved, other, expected) in [
+            (
+                "memory: 1\nmeta: creation-qemu=9,ctime=1,rtime=1,uid=a\nname: x\n",
+                "",
+                "memory: 1\nmeta: creation-qemu=9,ctime=1\nname: x\n",
+            ),
+            ("meta: ctime=1,rtime=1,uid=a\nname: x\n", present, "meta: ctime=1,rtime=2,uid=b\nname: x\n"),
+            ("#z: note\narch: amd64\nrootfs: a\n", present, "#z: note\narch: amd64\nmeta: rtime=2,uid=b\nrootfs: a\n"),
+            ("arch: amd64", present, "meta: rtime=2,uid=b\narch: amd64"),
+            ("arch: amd64\nmeta: rtime=1,uid=a\n[s]\nmeta: ctime=1\n", "", "arch: amd64\n[s]\nmeta: ctime=1\n"),
+        ] {
+            assert_eq!(String::from_utf8_lossy(&with_identity_of(saved.as_bytes(), other.as_bytes())), expected);
+        }
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Edits the XML of a libvirt domain. All other bytes stay as they are.
 
 use super::relocation::{Edited, Relocation, Target};
+use crate::elements::{DEVICE_LINKS, child, path_of};
 use crate::host::Host;
-use crate::libvirt::{BOOT_FILES, DEVICE_LINKS, child, escape, path_of, source_name};
+use crate::libvirt::{BOOT_FILES, escape, source_name};
 use anyhow::{Context, Result};
 use roxmltree::{Document, Node};
 use std::ops::Range;

@@ -2,7 +2,7 @@
 
 use super::{configuration, domain};
 use crate::guest::{Guest, GuestId};
-use crate::host::{Host, entries, read_file, replace};
+use crate::host::{Host, LOCAL_URI, entries, read_file, replace};
 use crate::proxmox;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
@@ -46,7 +46,7 @@ impl Guest {
     pub(super) fn is_equivalent(&self, other: &Self) -> bool {
         let normalized = |guest: &Self| {
             let text = guest.with_generation_id("0").unwrap_or_else(|| guest.configuration.clone());
-            if matches!(guest.id, GuestId::Proxmox(_)) { configuration::bootable(&text) } else { text }
+            if matches!(guest.id, GuestId::Proxmox(_)) { configuration::without_identity(&configuration::bootable(&text)) } else { text }
         };
         normalized(self).trim_ascii() == normalized(other).trim_ascii()
     }
@@ -66,14 +66,8 @@ impl Host {
         File::create_new(&path).and_then(|mut file| file.write_all(content)).with_context(|| format!("cannot create {}", escaped(&path)))
     }
 
-    /// A domain does not start with a volume that its storage pool has not listed yet.
     pub(crate) fn refresh_pools(&self, guest: &Guest) -> Result<()> {
-        let virsh = |arguments: &[&str]| self.virsh(arguments, DEFINE_TIMEOUT);
-        for (pool, volume) in &guest.traits.pool_volumes {
-            let refreshed = virsh(&["vol-path", "--pool", pool, "--vol", volume]).or_else(|_| virsh(&["pool-refresh", "--pool", pool]));
-            refreshed.with_context(|| format!("cannot refresh the storage pool {}, which {} needs", escaped(pool), guest.id))?;
-        }
-        Ok(())
+        self.refresh_pools_of(LOCAL_URI, &guest.traits.pool_volumes).with_context(|| format!("{} cannot start", guest.id))
     }
 
     /// Replaces the definition of a guest. One of Proxmox VE stays on its node.
