@@ -327,7 +327,7 @@ if [ "$what" = test-all ] && [[ ! target/nvme/initrd -nt tests/san/load.c || ! -
     NVME=$PWD/target/nvme tests/nvme/nvme.sh setup >&2 || { rm -rf target/nvme; lacks "cannot set up the NVMe guest"; }
 fi
 # The simulated hosts: their packages are unpacked below target/hosts, not installed.
-if [[ $what = test || $what = test-all ]] && ! compgen -G "target/hosts/*/usr/bin/swtpm" >/dev/null; then
+if [[ $what = test || $what = test-all ]] && ! compgen -G "target/hosts/postfix/postfix_*.deb" >/dev/null; then
     tests/hosts/setup.sh || { rm -rf target/hosts; lacks "cannot unpack libvirt for the simulated hosts"; }
 fi
 if [ "$what" = older-libvirt ] && [ ! -e target/hosts/has-older ]; then

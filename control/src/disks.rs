@@ -16,6 +16,8 @@ pub struct Disks {
 pub struct OpenDisk {
     /// Its inode number.
     pub inode: u64,
+    /// Tells it from deleted files that had this number. `None` if its host runs 0.7.0.
+    pub generation: Option<u64>,
     /// Path below the mount point, if the host knows it.
     pub file: Option<String>,
     /// The host.

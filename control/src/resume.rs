@@ -6,15 +6,52 @@ use std::time::Duration;
 /// The first release of each stable series with all known fixes to `FUSE_NOTIFY_RESEND`, of which the last is ed9c881f3b49 (CVE-2026-80860).
 const FIXED_STABLE_KERNELS: [[u32; 3]; 3] = [[6, 12, 111], [6, 18, 51], [7, 2, 3]];
 const FIXED_MAINLINE_KERNEL: [u32; 3] = [7, 3, 0];
-/// What to do about any other kernel.
-pub const BOOT_FIXED_KERNEL: &str = "boot Linux 7.3 or later, or at least 6.12.111, 6.18.51 or 7.2.3 within those series";
+/// Distributions that backport these fixes keep the version and count their builds. Ubuntu's cloud kernels count differently.
+const FIXED_BUILDS: [FixedBuild; 3] = [
+    FixedBuild { version: [7, 0, 14], build: 20, flavor: "pve" },
+    FixedBuild { version: [7, 0, 0], build: 39, flavor: "generic" },
+    FixedBuild { version: [7, 0, 0], build: 39, flavor: "lowlatency" },
+];
+
+/// The first fixed kernel among those whose `uname -r` is `VERSION-BUILD-FLAVOR`.
+struct FixedBuild {
+    version: [u32; 3],
+    build: u32,
+    flavor: &'static str,
+}
+
+impl FixedBuild {
+    fn covers(&self, release: &str) -> bool {
+        let mut parts = release.split('-').skip(1);
+        let build = parts.next().and_then(|build| build.parse().ok());
+        let version = version_of(release);
+        parts.next() == Some(self.flavor) && version[..2] == self.version[..2] && (version, build) >= (self.version, Some(self.build))
+    }
+}
+
+fn version_of(release: &str) -> [u32; 3] {
+    let numbers = release.split(|c: char| !c.is_ascii_digit() && c != '.').next().unwrap_or_default();
+    let mut numbers = numbers.split('.').map(|number| number.parse().unwrap_or(0));
+    std::array::from_fn(|_| numbers.next().unwrap_or(0))
+}
 
 /// Whether a kernel with this `uname -r` is known to resend requests without corrupting its memory.
 pub fn has_resend_fixes(release: &str) -> bool {
-    let numbers = release.split(|c: char| !c.is_ascii_digit() && c != '.').next().unwrap_or_default();
-    let mut numbers = numbers.split('.').map(|number| number.parse().unwrap_or(0));
-    let version: [u32; 3] = std::array::from_fn(|_| numbers.next().unwrap_or(0));
-    version >= FIXED_MAINLINE_KERNEL || FIXED_STABLE_KERNELS.iter().any(|fixed| fixed[..2] == version[..2] && version >= *fixed)
+    let version = version_of(release);
+    let is_fixed_stable = FIXED_STABLE_KERNELS.iter().any(|fixed| fixed[..2] == version[..2] && version >= *fixed);
+    version >= FIXED_MAINLINE_KERNEL || is_fixed_stable || FIXED_BUILDS.iter().any(|fixed| fixed.covers(release))
+}
+
+/// Which kernel to boot in place of the one with this `uname -r`, which lacks those fixes.
+pub fn kernel_advice(release: &str) -> &'static str {
+    match release.split('-').nth(2) {
+        Some("pve") => "boot the kernel 7.0.14-20-pve of Proxmox VE 9, or a later one",
+        Some("generic" | "lowlatency") => "boot Ubuntu's kernel 7.0.0-39, or a later one",
+        _ => {
+            "boot Linux 7.3 or later, or at least 6.12.111, 6.18.51 or 7.2.3 within those series. If your distribution has backported the \
+             fixes up to CVE-2026-80860, the mount option resume works without that"
+        }
+    }
 }
 
 /// What the mount options ask for.
@@ -119,7 +156,7 @@ pub struct LostFile {
 
 #[cfg(test)]
 mod tests {
-    use super::has_resend_fixes;
+    use super::*;
 
     #[test]
     fn only_kernels_with_every_fix_are_trusted() {
@@ -129,5 +166,17 @@ mod tests {
         for release in ["", "6.1.200", "6.12.110", "6.12.0-211.el10", "6.14.11-4-pve", "6.18.50", "7.1.9", "7.2.2", "7.2-3"] {
             assert!(!has_resend_fixes(release), "{release}");
         }
+    }
+
+    #[test]
+    fn a_backport_counts_from_its_first_build_and_only_for_its_distribution() {
+        for release in ["7.0.14-20-pve", "7.0.14-36-pve", "7.0.14-100-pve", "7.0.15-1-pve", "7.0.0-39-generic", "7.0.0-58-generic-64k"] {
+            assert!(has_resend_fixes(release), "{release}");
+        }
+        let too_early = ["7.0.14-19-pve", "7.0.14-9-pve", "7.0.12-30-pve", "6.17.13-21-pve", "7.0.0-38-generic", "6.8.0-139-generic"];
+        for release in too_early.into_iter().chain(["7.0.14", "7.0.14-200.fc44.x86_64", "7.0.0-1009-aws", "7.1.0-39-generic"]) {
+            assert!(!has_resend_fixes(release), "{release}");
+        }
+        assert!(kernel_advice("6.17.13-2-pve").contains("7.0.14-20-pve") && kernel_advice("6.12.0-211.el10").contains("option resume"));
     }
 }

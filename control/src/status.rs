@@ -76,6 +76,9 @@ pub struct Status {
     /// The LUNs to which this host has fewer working paths than it should.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lacking_paths: Vec<LackingPaths>,
+    /// The paths of this host on which the array keeps refusing its reservation key.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub paths_without_key: Vec<String>,
     /// The LUNs without space for a write of some host.
     pub full_luns: Vec<String>,
     /// The membership records say that the storage below a LUN is full.
@@ -239,6 +242,9 @@ pub struct Member {
     pub dir: Option<String>,
     /// Data that its programs have written waits for space on a full LUN. `None`: unknown.
     pub data_waits: Option<bool>,
+    /// It has said over the network that it cannot reach the LUN.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_lun: bool,
     /// The network loses messages to this host, so they go through the LUN although a connection is possible.
     pub link_loses: bool,
     /// Of an evicted host. Empty if the host that replied has not tried to fence it.

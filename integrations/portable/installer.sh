@@ -96,6 +96,7 @@ install_luna() {
     if has_systemd; then
         systemctl daemon-reload || true
         if systemctl --quiet is-enabled luna-ha.service; then systemctl restart luna-ha.service || true; fi
+        systemctl try-restart luna-notify.service || true
     fi
     # LUNs that are attached already get their links in /dev/disk/by-label.
     if [ -z "$is_upgrade" ] && [ -S /run/udev/control ]; then udevadm trigger --subsystem-match=block --action=change || true; fi
@@ -113,7 +114,7 @@ uninstall_luna() {
         uninstall_beside_package
         return
     fi
-    if has_systemd; then systemctl stop luna-ha.service luna-protect.service luna-web.service || true; fi
+    if has_systemd; then systemctl stop luna-ha.service luna-notify.service luna-protect.service luna-web.service || true; fi
     if command -v systemctl >/dev/null; then systemctl --quiet disable luna-ha.service || true; fi
     remove_files <"$stage/installed"
     echo $manifest | remove_files

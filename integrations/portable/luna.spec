@@ -61,6 +61,7 @@ if [ "$1" = 1 ]; then systemctl --quiet enable luna-ha.service || :; fi
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || :
     if systemctl --quiet is-enabled luna-ha.service; then systemctl restart luna-ha.service || :; fi
+    systemctl try-restart luna-notify.service || :
 fi
 # LUNs that are attached already get their links in /dev/disk/by-label.
 if [ "$1" = 1 ] && [ -S /run/udev/control ]; then udevadm trigger --subsystem-match=block --action=change || :; fi
@@ -70,8 +71,8 @@ if [ "$1" = 1 ] && [ -S /run/udev/control ]; then udevadm trigger --subsystem-ma
 
 %preun
 if [ "$1" = 0 ]; then
-    if [ -d /run/systemd/system ]; then systemctl stop luna-ha.service luna-protect.service luna-web.service || :; fi
-    systemctl --quiet disable luna-ha.service luna-protect.service luna-web.service || :
+    if [ -d /run/systemd/system ]; then systemctl stop luna-ha.service luna-notify.service luna-protect.service luna-web.service || :; fi
+    systemctl --quiet disable luna-ha.service luna-notify.service luna-protect.service luna-web.service || :
     mounts=$(awk '$3 == "fuse.luna" || $3 == "fuse.luna.standalone" { print "  " $2 }' /proc/self/mounts)
     [ -z "$mounts" ] || printf 'luna: these volumes are still mounted. Stop the processes that use them, and run umount:\n%%s\n' "$mounts" >&2
 fi

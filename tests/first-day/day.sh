@@ -87,7 +87,7 @@ follow_section() {
 }
 
 # A file that was replaced by an equal one has a new inode number and change time.
-configuration_of() { on "$1" "find /etc ! -type d -printf '%p %i %C@\n' | sort; systemctl show --property InvocationID luna-ha luna-protect srv-vms.mount"; }
+configuration_of() { on "$1" "find /etc ! -type d -printf '%p %i %C@\n' | sort; systemctl show --property InvocationID luna-ha luna-notify luna-protect srv-vms.mount"; }
 
 check_second_setup() {
     local setup before answer
@@ -124,7 +124,7 @@ wait_for_health() {
         wait_until 180 "$host is in the cluster" says "$host" 'luna status || true' '^[A-Z]+: vms, 2 hosts'
         wait_until 180 "HA is ready on $host" says "$host" "luna ha $VOLUME || true" 'hosta: ready.*hostb: ready|hostb: ready.*hosta: ready'
         wait_until 180 "the doctor has no complaint on $host" doctor_is_content "$host" "$UNAVOIDABLE_FINDING"
-        must "$host" 'systemctl is-active firewalld && systemctl is-active luna-ha && systemctl is-active luna-protect'
+        must "$host" 'systemctl is-active firewalld && systemctl is-active luna-ha && systemctl is-active luna-protect && systemctl is-active luna-notify'
         must "$host" 'systemctl is-system-running || ! systemctl --failed'
     done
 }
@@ -234,6 +234,9 @@ connect_to_storage
 step "the commands of $PAGE"
 follow_page
 wait_for_health
+for host in "${HOSTS[@]}"; do
+    wait_until 120 "root has the test message of $host" on "$host" "grep 'Subject: Luna vms on $host: This is a test' /var/mail/root"
+done
 
 step "a VM starts, and gets a backup"
 follow_section hosta 'Create a VM'

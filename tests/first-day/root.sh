@@ -7,7 +7,7 @@
 set -euo pipefail
 dir=$1
 suite=trixie
-packages=(systemd-sysv dbus udev iproute2 procps kmod openssh-server openssh-client firewalld nftables
+packages=(systemd-sysv dbus udev iproute2 procps kmod openssh-server openssh-client firewalld nftables postfix
     libvirt-daemon-system libvirt-clients qemu-system-x86 qemu-utils)
 
 mkdir -p "$dir"

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Unpacks what the simulated hosts of the tests run (libvirt, OVMF, swtpm, sshd, sanlock) into target/hosts/VERSION, without installing it:
-# the libvirt of Debian's backports and, with the argument "with-older", that of the release itself. Needs apt, and root.
+# the libvirt of Debian's backports and, with the argument "with-older", that of the release itself. The packages of Postfix go into
+# target/hosts/postfix, from where a host can install them. Needs apt, and root.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 all=$PWD/target/hosts
@@ -65,4 +66,7 @@ if [ "${1:-}" = with-older ] || ! compgen -G "$all/[0-9]*" >/dev/null; then
     unpack "/$release" "${from[@]}"
     touch "$all/has-older"
 fi
+mkdir -p "$all/postfix/partial"
+apt-get "${from[@]}" -qq -y --no-install-recommends --reinstall --download-only -o Debug::NoLocking=1 -o APT::Sandbox::User=root \
+    -o "Dir::Cache::archives=$all/postfix" install postfix >&2
 rm -rf "$all/apt"

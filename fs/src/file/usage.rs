@@ -47,6 +47,8 @@ pub(crate) struct FileUsage {
 pub struct DiskUsage {
     /// The file.
     pub ino: luna_format::Ino,
+    /// Tells it from earlier files with that number.
+    pub generation: u64,
     /// Handles that may write.
     pub writers: u32,
     /// When the first write ended, in milliseconds since 1970; 0: no write yet.
@@ -140,10 +142,11 @@ impl FileUsage {
         TransferTimer { usage: Arc::clone(self), offset, begun: Instant::now() }
     }
 
-    pub(crate) fn report(&self, ino: luna_format::Ino, writers: u32) -> DiskUsage {
+    pub(crate) fn report(&self, ino: luna_format::Ino, generation: u64, writers: u32) -> DiskUsage {
         let first_write_ms = self.first_write_ms.load(Relaxed);
         DiskUsage {
             ino,
+            generation,
             writers,
             first_write_ms,
             reads: self.reads.sums_with(&self.bypassed[0]),

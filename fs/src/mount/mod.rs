@@ -296,7 +296,7 @@ impl Fs {
             let cache = n.cache.read();
             !cache.loaded || cache.size >= MIN_IMAGE_BYTES
         });
-        let used = all.iter().map(|n| n.usage.report(n.ino, n.writers.load(Ordering::Acquire)));
+        let used = all.iter().map(|n| n.usage.report(n.ino, n.generation.load(Ordering::Acquire), n.writers.load(Ordering::Acquire)));
         used.filter(|u| u.writers > 0 || u.reads[0] > 0).collect()
     }
 

@@ -166,7 +166,13 @@ impl SanDisk {
             let Some(cause) = Cause::of(&error) else { return Err(error) };
             match cause {
                 Cause::Reservation => match self.reservation.as_ref().map(|r| r.examine(generation)) {
-                    Some(FenceCheck::NotFenced) if self.may_resend => continue,
+                    Some(FenceCheck::NotFenced) if self.may_resend => {
+                        // The write may take the same path again, and each examination stops all writes of this host.
+                        if self.reservation.as_ref().is_some_and(|reservation| !reservation.paths_refusing_key().is_empty()) {
+                            std::thread::sleep(RETRY_DELAY);
+                        }
+                        continue;
+                    }
                     Some(FenceCheck::NotFenced) => return Err(error),
                     Some(FenceCheck::Fenced(why)) => return Err(LunError::Gone(why)),
                     Some(FenceCheck::Unknown) => {}

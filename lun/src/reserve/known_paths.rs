@@ -178,6 +178,11 @@ impl KnownPaths {
         }
     }
 
+    /// The paths that have refused the key more than once, and still lack it.
+    pub(super) fn refusing(&self) -> Vec<PathBuf> {
+        self.paths.iter().filter(|(_, state)| !state.has_key && state.refusals > 1).map(|(path, _)| path.clone()).collect()
+    }
+
     pub(super) fn with_key(&self) -> Vec<PathBuf> {
         self.paths.iter().filter(|(_, state)| state.has_key).map(|(path, _)| path.clone()).collect()
     }

@@ -398,6 +398,11 @@ impl Reservation {
         self.known_paths.lock().first_without_key(all)
     }
 
+    /// The paths that keep refusing this host's key, as they do when the array has no room for it. Sends no command.
+    pub fn paths_refusing_key(&self) -> Vec<PathBuf> {
+        self.known_paths.lock().refusing()
+    }
+
     fn may_write(&self) -> bool {
         !self.is_unconfirmed.load(Ordering::Acquire) && self.end_reason.get().is_none()
     }

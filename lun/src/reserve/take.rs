@@ -290,13 +290,14 @@ impl Taker<'_> {
         }
         drop(known_paths);
         let mut accepted = vec![first];
-        reservation.register_other_paths(&survey, &mut accepted);
+        let refusal = reservation.register_other_paths(&survey, &mut accepted);
         for path in &accepted {
             if !self.registered.contains(path) {
                 self.registered.push(path.clone());
             }
         }
-        Ok(accepted)
+        // Multipath would send writes over that path, and each rejected one holds up all others.
+        refusal.map_or(Ok(accepted), |error| Err(self.busy(&survey, &error)))
     }
 
     /// Reserves the LUN for registered hosts. Returns the path that did it.

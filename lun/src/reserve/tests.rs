@@ -485,17 +485,30 @@ fn a_path_that_comes_up_later_gets_the_key_and_flushes() {
 }
 
 #[test]
+fn a_host_whose_key_fits_only_on_some_paths_is_refused() {
+    let array = Array::new(Kind::Scsi);
+    array.set_busy(|path, call| path == 1 && is_registration(&call));
+    let why = refusal(array.take(0, A, &Keys::default()));
+    assert!(why.contains("its path 1 refuses the key") && why.contains("no room for another key"), "{why}");
+    assert!(array.keys().is_empty(), "{:x?}", array.keys());
+}
+
+#[test]
 fn a_path_that_keeps_refusing_the_key_is_tried_less_often() {
     let array = Array::new(Kind::Scsi);
     array.set_busy(|path, call| path == 1 && is_registration(&call));
+    array.set_down(&[1]);
     let (host, _) = member(&array, 0, A);
+    assert!(host.paths_refusing_key().is_empty());
+    array.set_down(&[]);
     let registers = || {
         host.check();
         array.take_calls().iter().any(is_registration)
     };
     assert!((2..20).contains(&(0..100).filter(|_| registers()).count()));
+    assert_eq!(host.paths_refusing_key(), [Path::new("1")]);
     array.set_busy(|_, _| false);
-    assert!((0..20).any(|_| registers()) && array.serves(0));
+    assert!((0..20).any(|_| registers()) && array.serves(0) && host.paths_refusing_key().is_empty());
 }
 
 #[test]

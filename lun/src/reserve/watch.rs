@@ -149,9 +149,11 @@ impl Reservation {
         Some(first)
     }
 
-    /// Registers over the paths in `survey` that are not in `accepted` yet, and adds those that accept the key.
-    pub(super) fn register_other_paths(&self, survey: &Survey, accepted: &mut Vec<PathBuf>) {
+    /// Registers over the paths in `survey` that are not in `accepted` yet, and adds those that accept the key. Returns the error
+    /// of a path that has reached the LUN, but was refused.
+    pub(super) fn register_other_paths(&self, survey: &Survey, accepted: &mut Vec<PathBuf>) -> Option<String> {
         let mut tried = accepted.clone();
+        let mut refusal = None;
         for report in &survey.reports {
             let path = &report.path;
             let sharing = self.known_paths.lock().sharing(path);
@@ -170,6 +172,7 @@ impl Reservation {
                 outcome => {
                     let effect = "writes that take it are refused and repeated";
                     tracing::warn!(path = %path.display(), ?outcome, "this host is not registered on a path; {effect}");
+                    refusal = refusal.or(outcome.refusal().map(|error| format!("its path {} refuses the key: {error}", path.display())));
                 }
             }
         }
@@ -179,6 +182,7 @@ impl Reservation {
         for report in after.reports.iter().filter(|report| accepted.contains(&report.path)) {
             known_paths.note_key(report, self.key);
         }
+        refusal
     }
 
     /// Finds the reason for a reservation conflict. Either this host was fenced, or a path is not registered (it is new, or the array has

@@ -34,6 +34,12 @@ fn all_full_luns(mount: &MountState) -> Vec<String> {
     all.into_iter().filter_map(|n| Some(mount.luns.get(n)?.spec.to_string())).collect()
 }
 
+fn paths_without_key(mount: &MountState) -> Vec<String> {
+    let luns = mount.luns.in_use();
+    let reservations = luns.iter().filter_map(|lun| lun.attachment.reservation.as_ref());
+    reservations.flat_map(|reservation| reservation.paths_refusing_key()).map(|path| path.display().to_string()).collect()
+}
+
 /// A host that is not recovered yet, and what this host's last attempt to fence it has shown.
 fn failed_host(mount: &MountState, d: &luna_cluster::FailedHost, core: &luna_cluster::Core) -> Member {
     let (fence, error) = match mount.fencer.last_result(d.slot, d.incarnation).filter(|_| !d.fenced) {
@@ -97,6 +103,7 @@ fn members(mount: &MountState) -> Vec<Member> {
                 dir: if own { Some(mount.options.dir.to_string_lossy().into_owned()) } else { mount.activity.dir(m.slot, m.incarnation) },
                 link_down_ms: Some(if own { 0 } else { mount.peers.down_ms(m.slot) }),
                 paths: if link == Link::Lun { Vec::new() } else { mount.activity.lun_paths(m.slot, m.incarnation) },
+                has_lost_lun: link == Link::Tcp && mount.activity.has_lost_lun(m.slot, m.incarnation),
                 link_loses: mount.peers.is_barred(m.slot),
                 data_waits: if own {
                     Some(has_waiting_data(mount))
@@ -150,6 +157,7 @@ pub(super) fn status(mount: &MountState) -> Status {
         lost,
         silent_luns: silent_luns(mount),
         lacking_paths: mount.activity.path_watch.lacking(std::time::Instant::now()),
+        paths_without_key: paths_without_key(mount),
         full_luns: all_full_luns(mount),
         has_lost_writes: mount.fs().is_some_and(|fs| fs.knows_lost_writes()),
         unwritten_bytes: mount.fs().map_or(0, |fs| fs.unwritten_bytes()),

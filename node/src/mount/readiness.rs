@@ -8,7 +8,7 @@ use crate::error::NodeError;
 use crate::state::MountState;
 use crate::state::resumption::{NotedLun, REFUSED_FLUSH, Resumption};
 use luna_cluster::Input;
-use luna_control::resume::{BOOT_FIXED_KERNEL, ResumeMode, has_resend_fixes};
+use luna_control::resume::{ResumeMode, has_resend_fixes, kernel_advice};
 use luna_format::cluster::{FENCE_WATCHDOG, RESUME_KEY};
 use luna_fs::fuse::restart::SavedSession;
 use luna_fs::fuse::{FuseMount, resend};
@@ -154,12 +154,12 @@ fn find_obstacle(mount: &MountState, can_resend: bool) -> Option<String> {
     if mount.options.read_only {
         return Some("the mount is read-only; unmount the volume and mount it read-write".into());
     }
-    if !can_resend {
-        return Some(format!("this kernel cannot resend FUSE requests; {BOOT_FIXED_KERNEL}"));
-    }
     let kernel = resend::kernel_release();
+    if !can_resend {
+        return Some(format!("this kernel cannot resend FUSE requests; {}", kernel_advice(&kernel)));
+    }
     if mount.options.resume == ResumeMode::Auto && mount.resumption.get().is_none() && !has_resend_fixes(&kernel) {
-        return Some(format!("Linux {kernel} is not known to resend FUSE requests safely; {BOOT_FIXED_KERNEL}"));
+        return Some(format!("Linux {kernel} is not known to resend FUSE requests safely; {}", kernel_advice(&kernel)));
     }
     if let Some(lun) = luns.iter().find(|lun| lun.instance.is_none() && !matches!(lun.address.parse(), Ok(LunSpec::Path(_)))) {
         return Some(format!("the NBD server of {} cannot prove that it has kept its write cache; use 'luna serve'", lun.address));

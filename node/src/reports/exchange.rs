@@ -7,13 +7,13 @@ use crate::links::wire::{Packet, encode_packet};
 use crate::reports::deletions;
 use crate::reports::history::{Watch, tell};
 use crate::state::MountState;
-use crate::state::activity::{Conflict, Devices, PathReport, Report, Shortage, VERSION, unix_ms};
-use crate::state::health::{full_luns, has_waiting_data};
+use crate::state::activity::{Appendix, Conflict, Devices, PathReport, Shortage, VERSION, unix_ms};
+use crate::state::health::{full_luns, has_waiting_data, silent_luns};
 use crate::state::path_watch::{self, Sample};
 use luna_cluster::Input;
 use luna_format::cluster::EVENT_TWO_WRITERS;
 use luna_format::{Incarnation, Slot};
-use luna_fs::mount::{DeletedDisk, Fs};
+use luna_fs::mount::Fs;
 use luna_lun::{LunSpec, path_state};
 use std::time::{Duration, Instant};
 
@@ -45,6 +45,7 @@ pub(crate) fn run(mount: &MountState) {
         {
             let shortage = Shortage { has_data: has_waiting_data(mount), full_luns: full_luns(mount) };
             let is_short = !shortage.full_luns.is_empty() || mount.activity.full_luns().next().is_some();
+            let has_lost_lun = !silent_luns(mount).is_empty();
             let mut report = mount.activity.own_report(fs, me.0);
             mount.activity.add_paths(fs, &mut report.files);
             let mut deleted = mount.activity.deleted_here.lock().clone();
@@ -53,11 +54,12 @@ pub(crate) fn run(mount: &MountState) {
             let devices = devices(mount);
             mount.activity.bypass_shares.sample(fs, &devices.attached);
             // one empty report tells the others that no file is open here any more; a new host also gets one, for the version
-            let has_news = !report.files.is_empty() || !shortage.full_luns.is_empty() || !deleted.is_empty();
+            let has_news = !report.files.is_empty() || !shortage.full_luns.is_empty() || !deleted.is_empty() || has_lost_lun;
             if has_news || sent || others != known || devices != known_devices || rounds.is_multiple_of(REPORT_EVERY) {
                 sent = has_news;
                 let dir = mount.options.dir.to_string_lossy();
-                send(mount, &(&report, VERSION, &shortage, mount.options.commit, &devices, &deleted, &dir), &others);
+                let appendix = Appendix::new(&report, has_lost_lun);
+                send(mount, &(&report, VERSION, &shortage, mount.options.commit, &devices, &deleted, &dir, &appendix), &others);
             }
             known = others;
             mount.activity.hosts.lock().entry(me.0).or_default().add(me.1, report, Some(shortage));
@@ -130,7 +132,7 @@ fn connected(mount: &MountState) -> Vec<(Slot, Incarnation)> {
     all
 }
 
-fn send(mount: &MountState, news: &(&Report, &str, &Shortage, &str, &Devices, &[DeletedDisk], &str), others: &[(Slot, Incarnation)]) {
+fn send(mount: &MountState, news: &impl serde::Serialize, others: &[(Slot, Incarnation)]) {
     let Ok(bytes) = postcard::to_vec(news) else { return };
     let packet = encode_packet(&Packet::Activity(bytes));
     others.iter().for_each(|(slot, _)| mount.peers.send(*slot, packet.clone()));

@@ -3,7 +3,7 @@
 //! In each round of `reports::exchange`, each host sends the counters of its open files to the hosts that it is connected to. All hosts
 //! compute the rates from two reports, and notice when two hosts write one disk at the same time. QEMU usually prevents that with image
 //! locks, but some programs switch these off. The report is followed by the version of Luna, what waits for space, the commit,
-//! the block devices, and the deleted disks. A reader ignores the parts that a later release appends.
+//! the block devices, the deleted disks, the mount point, and an [`Appendix`]. A reader ignores the parts that a later release appends.
 //!
 //! Invariant: nothing here is needed for correct data. A lost report only makes a number older.
 
@@ -40,6 +40,9 @@ const MAX_DIR_BYTES: usize = 4096;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct FileReport {
     ino: Ino,
+    /// It is sent in the [`Appendix`].
+    #[serde(skip)]
+    generation: Option<u64>,
     /// Below the root of the volume; empty if unknown. Only the host that has the file open searches it: this may read many directories.
     path: String,
     writers: u32,
@@ -56,6 +59,20 @@ pub(crate) struct Report {
     /// Clock of the sender, in milliseconds.
     at_ms: u64,
     pub(crate) files: Vec<FileReport>,
+}
+
+/// The last part of a message, which a host with 0.7.0 neither sends nor reads.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Appendix {
+    /// Those of the files, in the order of the report.
+    generations: Vec<Option<u64>>,
+    has_lost_lun: bool,
+}
+
+impl Appendix {
+    pub(crate) fn new(report: &Report, has_lost_lun: bool) -> Self {
+        Self { generations: report.files.iter().map(|file| file.generation).collect(), has_lost_lun }
+    }
 }
 
 /// What a host lacks.
@@ -104,6 +121,7 @@ pub(crate) struct HostReports {
     pub(crate) deleted: Option<Vec<DeletedDisk>>,
     /// Its mount point. `None` until the host has sent it.
     dir: Option<String>,
+    has_lost_lun: bool,
     received: Option<Instant>,
     reports: VecDeque<Report>,
 }
@@ -145,7 +163,8 @@ pub(crate) struct Conflict {
 /// The paths of the files that are open on this host.
 #[derive(Debug, Default)]
 struct Paths {
-    known: BTreeMap<Ino, String>,
+    /// By inode number and generation.
+    known: BTreeMap<(Ino, Option<u64>), String>,
     searched: Option<Instant>,
 }
 
@@ -186,22 +205,33 @@ impl Activity {
     /// A report of another host has arrived.
     pub(crate) fn receive(&self, (slot, incarnation): (Slot, Incarnation), news: &[u8]) {
         if let Ok((mut report, rest)) = postcard::take_from_bytes::<Report>(news) {
-            report.files.truncate(MAX_FILES);
-            report.files.sort_by_key(|f| f.ino);
             let (version, rest) = postcard::take_from_bytes::<String>(rest).unwrap_or_default();
             let (shortage, rest) = postcard::take_from_bytes::<Shortage>(rest).map_or((None, &[][..]), |(s, rest)| (Some(s), rest));
             let (commit, rest) = postcard::take_from_bytes::<String>(rest).unwrap_or_default();
+            let (devices, rest) = postcard::take_from_bytes::<Devices>(rest).ok().unzip();
+            let (deleted, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unzip();
+            let (dir, rest) = rest.and_then(|rest| postcard::take_from_bytes::<String>(rest).ok()).unzip();
+            let appendix: Appendix = rest.and_then(|rest| postcard::from_bytes(rest).ok()).unwrap_or_default();
+            for (file, generation) in report.files.iter_mut().zip(appendix.generations) {
+                file.generation = generation;
+            }
+            report.files.truncate(MAX_FILES);
+            report.files.sort_by_key(|f| f.ino);
             let mut hosts = self.hosts.lock();
             let host = hosts.entry(slot).or_default();
             host.add(incarnation, report, shortage);
             host.version = printable(version);
             host.commit = printable(commit);
-            let (devices, rest) = postcard::take_from_bytes::<Devices>(rest).ok().unzip();
             host.devices = devices;
-            let (deleted, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unzip();
             host.deleted = deleted;
-            host.dir = rest.and_then(|rest| postcard::from_bytes::<String>(rest).ok()).filter(|dir| dir.len() <= MAX_DIR_BYTES);
+            host.dir = dir.filter(|dir| dir.len() <= MAX_DIR_BYTES);
+            host.has_lost_lun = appendix.has_lost_lun;
         }
+    }
+
+    /// Whether another host has recently said that it cannot reach the LUN.
+    pub(crate) fn has_lost_lun(&self, slot: Slot, incarnation: Incarnation) -> bool {
+        self.hosts.lock().get(&slot).is_some_and(|host| host.incarnation == incarnation && host.is_fresh() && host.has_lost_lun)
     }
 
     /// The deleted disks that VMs use, with the slots of their hosts.
@@ -282,10 +312,20 @@ impl Activity {
         }
         usage.sort_by_key(|u| u.ino);
         let file = |u: DiskUsage| {
-            let DiskUsage { ino, writers, first_write_ms, reads, writes, bypassed: _ } = u;
+            let DiskUsage { ino, generation, writers, first_write_ms, reads, writes, bypassed: _ } = u;
             let found = fs.attributes_if_cached(ino).map(|a| (a.size, a.blocks512 * 512));
             let (size, allocated) = found.or_else(|| self.known_size(ino, me)).filter(|a| a.0 >= MIN_IMAGE_BYTES)?;
-            Some(FileReport { ino, path: String::new(), writers, first_write_ms, reads, writes, size, allocated })
+            Some(FileReport {
+                ino,
+                generation: Some(generation),
+                path: String::new(),
+                writers,
+                first_write_ms,
+                reads,
+                writes,
+                size,
+                allocated,
+            })
         };
         Report { at_ms: crate::cluster::host::now_ms(), files: usage.into_iter().filter_map(file).collect() }
     }
@@ -294,19 +334,19 @@ impl Activity {
     pub(crate) fn add_paths(&self, fs: &Fs, files: &mut [FileReport]) {
         let must_search = {
             let paths = self.paths.lock();
-            let is_known = files.iter().all(|f| paths.known.contains_key(&f.ino));
+            let is_known = files.iter().all(|f| paths.known.contains_key(&(f.ino, f.generation)));
             let wait = if is_known { PATHS_EVERY } else { NEW_PATHS_EVERY };
             !files.is_empty() && paths.searched.is_none_or(|at| at.elapsed() >= wait)
         };
         if must_search {
             let open: BTreeSet<Ino> = files.iter().map(|f| f.ino).collect();
-            let mut known = fs.find_paths(&open);
+            let mut found = fs.find_paths(&open);
             // deleted files have no path: do not search them again and again
-            open.into_iter().for_each(|ino| _ = known.entry(ino).or_default());
+            let known = files.iter().map(|f| ((f.ino, f.generation), found.remove(&f.ino).unwrap_or_default())).collect();
             *self.paths.lock() = Paths { known, searched: Some(Instant::now()) };
         }
         let paths = self.paths.lock();
-        files.iter_mut().for_each(|f| f.path = paths.known.get(&f.ino).cloned().unwrap_or_default());
+        files.iter_mut().for_each(|f| f.path = paths.known.get(&(f.ino, f.generation)).cloned().unwrap_or_default());
     }
 
     /// The path of a file that is open on some host.
@@ -379,7 +419,7 @@ impl Activity {
 fn disk(slot: Slot, host: &HostReports, newest: &Report, file: &FileReport) -> OpenDisk {
     let before = host.reports.iter().rev().nth(1);
     let seconds = before.map_or(0, |b| newest.at_ms.saturating_sub(b.at_ms)) as f64 / 1000.0;
-    let old = before.and_then(|b| b.file(file.ino)).cloned().unwrap_or_default();
+    let old = before.and_then(|b| b.file(file.ino)).filter(|old| old.generation == file.generation).cloned().unwrap_or_default();
     let rates = |now: [u64; 3], old: [u64; 3]| {
         // the file was closed and opened again if a counter is smaller
         let [count, bytes, nanos] = std::array::from_fn(|i| if now[0] < old[0] { now[i] } else { now[i].saturating_sub(old[i]) } as f64);
@@ -389,6 +429,7 @@ fn disk(slot: Slot, host: &HostReports, newest: &Report, file: &FileReport) -> O
     };
     OpenDisk {
         inode: file.ino,
+        generation: file.generation,
         file: (!file.path.is_empty()).then(|| file.path.clone()),
         slot,
         writers: file.writers,

@@ -24,8 +24,9 @@ fn a_mount_that_is_well_is_called_well_and_a_dead_one_is_found() -> Result {
     let mounted = c.try_mount(n)?.ok("mount")?;
     ensure!(mounted.err.is_empty(), "a mount without findings is not silent: {}", mounted.err);
     let all = doctor(&c, n)?;
-    let found: Vec<&Value> = all.iter().filter(|f| f["state"] != "ok").collect();
-    ensure!(all.len() > 8 && found.len() == 1, "findings on a new mount: {all:?}");
+    let (about_messages, found): (Vec<&Value>, Vec<&Value>) =
+        all.iter().filter(|f| f["state"] != "ok").partition(|f| f["check"] == "notify");
+    ensure!(all.len() > 8 && found.len() == 1 && !about_messages.is_empty(), "findings on a new mount without services: {all:?}");
     let line = format!("{} {} luna ", c.lun(), c.hosts[n].dir.display());
     let suggests_line = found[0]["do"].as_str().is_some_and(|advice| advice.contains(&line));
     ensure!(found[0]["check"] == "boot-mount" && found[0]["state"] == "warn" && suggests_line, "a mount without an fstab line: {found:?}");

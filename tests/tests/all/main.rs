@@ -74,6 +74,7 @@ mod mount_copies;
 mod mount_helper;
 mod netns;
 mod no_answer;
+mod notify;
 mod nvme;
 mod old_kernel;
 mod older_releases;

@@ -52,6 +52,8 @@ pub enum Command {
     Events(cmd::events::EventsArgs),
     /// Serve a read-only dashboard of the cluster for a web browser
     Web(cmd::web::WebArgs),
+    /// Send a message when the health of a volume changes
+    Notify(cmd::notify::NotifyArgs),
     /// Confirm that a failed host is powered off, when it cannot be fenced
     ConfirmDead(cmd::confirm_dead::ConfirmDeadArgs),
     /// Create read-only snapshots of disk images, even while VMs use them

@@ -37,6 +37,7 @@ fn leaves_files_to_children(command: &Command) -> bool {
             | Command::Top(_)
             | Command::Events(_)
             | Command::Web(_)
+            | Command::Notify(_)
             | Command::Doctor(_)
             | Command::Setup(_)
             | Command::LogIn { .. }
@@ -48,7 +49,7 @@ fn leaves_files_to_children(command: &Command) -> bool {
 fn only_looks(command: &Command, matches: &ArgMatches) -> bool {
     let is_report = match command {
         Command::Status(_) | Command::Disks(_) | Command::Top(_) | Command::Events(_) | Command::Web(_) | Command::Doctor(_) => true,
-        Command::Du(_) | Command::Diff(_) | Command::Dump(_) => true,
+        Command::Du(_) | Command::Diff(_) | Command::Dump(_) | Command::Notify(_) => true,
         Command::ServeMetrics { .. } | Command::FindFragmented { .. } | Command::ReadReplication { .. } | Command::WebProbe { .. } => true,
         Command::Protect(args) => args.only_looks(),
         Command::Ha(args) => args.only_looks(),
@@ -61,7 +62,7 @@ fn only_looks(command: &Command, matches: &ArgMatches) -> bool {
         Command::Attach(args) => args.show,
         Command::Limit(args) => args.iops.is_none() && args.mibs.is_none(),
         Command::Quota(args) => args.size.is_none() && args.files.is_none() && !args.remove,
-        // Without a setting, `tune` only reads the status of the daemon. `fsck` and `certify` use no mount.
+        // Without a setting, `tune` leaves the volume to a child process. `fsck` and `certify` use no mount.
         Command::Tune(_) | Command::Fsck(_) | Command::Certify(_) | Command::Mkfs(_) | Command::Resignature(_) => false,
         Command::Setup(_) | Command::CheckUpgrade => false,
         Command::Mount(_) | Command::Umount(_) | Command::Restart(_) | Command::ConfirmDead(_) | Command::Detach(_) => false,

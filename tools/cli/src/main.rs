@@ -5,7 +5,7 @@
 //! `umount` work ([`helper`] translates their options). Called as `stop-vms`, it is a program for the mount option `on_evict`.
 //!
 //! Invariant: the exit status is 0 on success, 1 if the operation failed, 2 on wrong usage (fsck and the mount helper use the
-//! codes of fsck(8) and mount(8); umount, certify, send and replica also have 3; freeze passes on that of its command). An error is one line on stderr: what failed, on what, and what to do.
+//! codes of fsck(8) and mount(8); umount, certify, send, replica and `status --check` also have 3; freeze passes on that of its command). An error is one line on stderr: what failed, on what, and what to do.
 
 #![allow(unreachable_pub, reason = "a binary exports nothing: pub is for its other modules")]
 
@@ -105,8 +105,10 @@ fn luna(args: &[OsString]) -> u8 {
                 suggest_other_command(args);
             }
             let fsck = args.get(1).is_some_and(|a| a == "fsck");
+            let is_plugin = args.get(1).is_some_and(|a| a == "status") && args.iter().any(|a| a == "--check");
             return match e.exit_code() {
                 0 => 0,
+                _ if is_plugin => cmd::status::check::UNKNOWN,
                 _ if fsck => cmd::fsck::USAGE,
                 _ => 2,
             };
@@ -114,6 +116,7 @@ fn luna(args: &[OsString]) -> u8 {
     };
     looking::guard(&cli.command, &matches, args.get(2..).unwrap_or_default());
     match cli.command {
+        Command::Status(a) if a.check => cmd::status::check::run(a.target.as_deref()),
         Command::Fsck(a) => cmd::fsck::run(&a),
         Command::Certify(a) => cmd::certify::run(&a).unwrap_or_else(|e| finish(Err(e))),
         Command::Umount(a) => cmd::umount::run(&a).unwrap_or_else(|e| finish(Err(e))),
@@ -139,6 +142,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Top(a) => cmd::top::run(&a),
         Command::Events(a) => cmd::events::run(&a),
         Command::Import(a) => cmd::import::run(&a),
+        Command::Notify(a) => cmd::notify::run(&a),
         Command::Doctor(a) => cmd::doctor::run(&a),
         Command::Dump(a) => cmd::dump::run(&a),
         Command::Snapshot(a) => cmd::snapshot::run(&a),

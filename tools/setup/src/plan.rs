@@ -97,8 +97,12 @@ impl Plan {
         }
         if host.has_systemd() {
             plan.gaps.extend(systemd::service(host, "luna-protect.service", Needed::Always, "this host's VMs would get no backups"));
+            plan.gaps.extend(systemd::service(host, "luna-notify.service", Needed::Always, "nobody would hear of a problem"));
         } else {
-            plan.todo.push("This host has no systemd. Have its init system mount the volume and run 'luna protect --serve'.".into());
+            plan.todo.push(
+                "This host has no systemd. Have its init system mount the volume and run 'luna protect --serve' and 'luna notify --serve'."
+                    .into(),
+            );
         }
         // This comes last, because a file system may refuse the flag.
         plan.add(mounting::writable_mount_point(goal));

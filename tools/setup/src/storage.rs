@@ -4,12 +4,15 @@ use crate::action::{self, Action};
 use crate::gap::{Gap, Goal, distinct};
 use crate::host::Host;
 use anyhow::Result;
+use luna_client::paste;
 use luna_lun::{device, multipathd};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const DROP_INS: &str = "etc/multipath/conf.d";
+/// Proxmox VE undoes any edit of a file with this first line within seconds.
+const MANAGED_BY_PROXMOX: &str = "# Managed by Proxmox VE.\n";
 const WITHOUT_QUEUEING: &str = "while all paths are down, attached images would get I/O errors instead of waiting";
 
 /// One of these devices for each LUN that has several paths among them, which multipath has not combined.
@@ -78,24 +81,37 @@ fn queueing(host: &Host, wwid: &str) -> Result<Gap> {
         Some((value, _)) if value == "queue" => Gap::new("multipath", found, WITHOUT_QUEUEING, vec![reconfigure]),
         Some((value, file)) => {
             let found = format!("{} sets no_path_retry {value} for this LUN", file.display());
-            Gap::conflict("multipath", found, WITHOUT_QUEUEING, "change it to 'queue', then run: multipathd reconfigure")
+            let advice = if host.text(file).starts_with(MANAGED_BY_PROXMOX) {
+                format!("change it for all nodes: {}", proxmox_queueing(wwid).map(|word| paste::word(&word)).join(" "))
+            } else {
+                "change it to 'queue', then run: multipathd reconfigure".to_owned()
+            };
+            Gap::conflict("multipath", found, WITHOUT_QUEUEING, advice)
         }
-        None => Gap::new("multipath", found, WITHOUT_QUEUEING, vec![new_retry_setting(host, &files, wwid)?, reconfigure]),
+        None => Gap::new("multipath", found, WITHOUT_QUEUEING, new_retry_setting(host, &files, wwid, reconfigure)?),
     })
 }
 
-fn new_retry_setting(host: &Host, files: &[PathBuf], wwid: &str) -> Result<Action> {
+/// The command that changes the entry of Proxmox VE for this LUN.
+fn proxmox_queueing(wwid: &str) -> [String; 5] {
+    ["pvesh", "set", &format!("/cluster/multipath/wwid/{wwid}"), "--no-path-retry", "queue"].map(String::from)
+}
+
+fn new_retry_setting(host: &Host, files: &[PathBuf], wwid: &str, reconfigure: Action) -> Result<Vec<Action>> {
     for path in files {
         let before = action::read(path)?;
-        if let Some(after) = with_queueing(&before, wwid) {
-            return Ok(Action::Write { path: path.clone(), before, after });
+        match with_queueing(&before, wwid) {
+            // pvestatd then rewrites the file and reconfigures multipathd on each node.
+            Some(_) if before.starts_with(MANAGED_BY_PROXMOX.as_bytes()) => return Ok(vec![Action::Run(proxmox_queueing(wwid).into())]),
+            Some(after) => return Ok(vec![Action::Write { path: path.clone(), before, after }, reconfigure]),
+            None => {}
         }
     }
     let path = host.path(DROP_INS).join(format!("luna-{}.conf", wwid.replace('/', "_")));
     let before = action::read(&path)?;
     let entry = format!("multipaths {{\n    multipath {{\n        wwid \"{wwid}\"\n        no_path_retry queue\n    }}\n}}\n");
     let after = [&before[..], b"# Added by luna setup.\n", entry.as_bytes()].concat();
-    Ok(Action::Write { path, before, after })
+    Ok(vec![Action::Write { path, before, after }, reconfigure])
 }
 
 pub(crate) fn multipath(host: &Host, goal: &Goal) -> Result<Vec<Gap>> {
@@ -139,6 +155,22 @@ mod tests {
         }
         let devices = ["mapper/36001", "sda", "sdb", "sdc", "sdd", "sde", "sdf", "sdg"].map(|name| Path::new("/dev").join(name));
         assert_eq!(unmapped(&host, &devices), [Path::new("/dev/sda"), Path::new("/dev/sdd")]);
+    }
+
+    #[test]
+    fn an_entry_of_proxmox_ve_is_changed_through_its_api() {
+        let scratch = Scratch::create().unwrap();
+        let host = Host { root: scratch.path().into() };
+        std::fs::create_dir_all(host.path(DROP_INS)).unwrap();
+        let gap_with = |settings: &str| {
+            let entry = format!("# Managed by Proxmox VE.\nmultipaths {{\n\tmultipath {{\n\t\twwid 36001\n{settings}\t}}\n}}\n");
+            std::fs::write(host.path(DROP_INS).join("pve-aliases.conf"), entry).unwrap();
+            queueing(&host, "36001").unwrap()
+        };
+        let command = "pvesh set /cluster/multipath/wwid/36001 --no-path-retry queue";
+        std::assert_matches!(gap_with("\t\talias vms\n").actions(), [Action::Run(words)] if words.join(" ") == command);
+        std::assert_matches!(gap_with("\t\tno_path_retry 18\n").remedy, Remedy::Conflict(advice) if advice.ends_with(command));
+        std::assert_matches!(queueing(&host, "36002").unwrap().actions(), [Action::Write { path, .. }, _] if path.ends_with("luna-36002.conf"));
     }
 
     #[test]

@@ -33,6 +33,7 @@ pub mod mkfs;
 pub mod mount;
 pub mod mount_args;
 mod mount_checks;
+pub mod notify;
 mod overrides;
 mod patience;
 mod predecessor;

@@ -8,7 +8,7 @@ use luna_client::escape::escaped;
 use luna_client::luns::find;
 use luna_client::manual::page;
 use luna_client::{daemon, mounts, paste};
-use luna_control::resume::{BOOT_FIXED_KERNEL, ResumeMode, has_resend_fixes};
+use luna_control::resume::{ResumeMode, has_resend_fixes, kernel_advice};
 use luna_control::state::{HostState, Link, MemberState};
 use luna_health::doctor::{Finding, State, examine_san_lun, line};
 use luna_setup::{Action, Gap, Goal, Host, Mounted, Plan, Remedy};
@@ -23,6 +23,8 @@ use std::time::{Duration, Instant};
 const MAX_ROUNDS: usize = 4;
 /// After a change, connections and services get this long to come up before their absence is reported.
 const SETTLING_TIME: Duration = Duration::from_secs(10);
+/// Proxmox VE applies a change of its multipath settings within 10 s, and multipathd then needs its own time.
+const MAX_REMEDY_DELAY: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const HELP: &str = "Run this on every host. It shows each change, asks, makes the changes, and checks the host as 'luna doctor' does. It \
@@ -207,7 +209,7 @@ fn confirm(args: &SetupArgs) -> Result<()> {
 
 /// Some remedies take effect only after their command has returned, such as `multipathd reconfigure`.
 fn plan_after(applied: &[Gap], args: &SetupArgs, dir: &Path) -> Result<Plan> {
-    let deadline = Instant::now() + SETTLING_TIME;
+    let deadline = Instant::now() + MAX_REMEDY_DELAY;
     loop {
         let plan = plan(args, dir)?;
         let is_applied = |action: &Action| applied.iter().any(|gap| gap.actions().contains(action));
@@ -292,7 +294,9 @@ fn resume_line(outcome: &Outcome, dir: &Path) -> String {
     let stops = "a crash of Luna's daemon stops the VMs";
     match running.map(|resume| resume.obstacle) {
         Some(None) => format!("Linux {kernel} can resume, so VMs survive a crash of Luna's daemon."),
-        _ if !outcome.kernel_can_resume => format!("Linux {kernel} cannot resume safely, so {stops}; to change that, {BOOT_FIXED_KERNEL}."),
+        _ if !outcome.kernel_can_resume => {
+            format!("Linux {kernel} cannot resume safely, so {stops}; to change that, {}.", kernel_advice(&kernel))
+        }
         Some(Some(obstacle)) => format!("Linux {kernel} can resume, but {stops} for now: {obstacle}."),
         None if is_wanted => format!("Linux {kernel} can resume, so VMs will survive a crash of Luna's daemon."),
         None if outcome.options.is_empty() => format!("Linux {kernel} can resume, which takes the mount option resume=auto."),

@@ -1,5 +1,5 @@
-//! `luna tune`: shows and changes the settings that apply to all hosts of a volume. They are stored in the membership records, so every
-//! host learns of a change when it reads the next record.
+//! `luna tune`: shows and changes the settings that apply to all hosts of a volume. Most are stored in the membership records, so every
+//! host learns of a change when it reads the next record. Those of [`Monitoring`] are a file on the volume.
 //!
 //! Invariant: all values are checked against their ranges before the first one is changed.
 
@@ -7,6 +7,8 @@ use crate::cmd::patience::Patience;
 use crate::output::print_json;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use luna_client::escape::escaped;
+use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun;
 use luna_client::luns::find;
 use luna_client::settings::{FENCES, in_words};
@@ -17,12 +19,13 @@ use luna_control::{
     status::{self, Timing},
 };
 use luna_format::cluster::{DEFAULT_RETENTION_SECONDS, FENCE_EXACT, MAX_RETENTION_SECONDS, RETENTION_KEY, Settings};
+use luna_health::settings::{Monitoring, Recipient};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Each setting with its default, and its effect. `docs/reference/options.md` is generated from this.
-pub const SETTINGS: [(&str, &str); 7] = [
+pub const SETTINGS: [(&str, &str); 9] = [
     (
         "fence=exact",
         "How to fence on a LUN without persistent reservations. 'exact' uses fence_cmd. 'lease' only waits, so a late write from a failed \
@@ -44,6 +47,12 @@ pub const SETTINGS: [(&str, &str); 7] = [
         "How long deleted disk images are kept for 'luna undelete', for example 7d; JSON output has it in seconds. \
          'off' frees the images that are kept now",
     ),
+    ("low_space=15%", "With less free space, the volume is DEGRADED (1% to 99%)"),
+    (
+        "notify=root",
+        "Who gets the messages of 'luna notify': mail addresses with commas between them, or the absolute path of a program that every \
+         host has. With 'off', they go only to the journal",
+    ),
     (
         "level=9",
         "Feature level. A mount sets the level that this release needs. It cannot be lowered, and a release that lacks it cannot mount the \
@@ -57,7 +66,7 @@ pub const SETTINGS: [(&str, &str); 7] = [
 ];
 
 const TUNE_HELP: &str = "Write times as 400ms, 30s, 2min or 1h; a bare number means seconds, but undelete needs a unit. The value 'default' resets any setting except level and \
-label. Settings are stored on the LUN and reach every host within 1 s.
+label. Settings are stored on the LUN and reach every host within 1 s; a running luna-notify needs up to 15 s.
 
 Examples:
   luna tune /srv/vms
@@ -95,14 +104,22 @@ const MAX_MOUNT_WAIT_MS: u64 = 80_000;
 struct Changes<'a> {
     settings: Vec<(&'a str, u32)>,
     label: Option<&'a str>,
+    notify: Option<Recipient>,
+    low_space: Option<u8>,
 }
 
 impl<'a> Changes<'a> {
     fn parse(texts: impl Iterator<Item = &'a str>) -> Result<Self> {
         let mut me = Self::default();
         for text in texts {
-            match text.split_once('=') {
-                Some(("label", label)) => me.label = Some(label),
+            let (key, value) = text.split_once('=').unwrap_or_default();
+            let is_default = value.trim().eq_ignore_ascii_case("default");
+            match key.trim().to_ascii_lowercase().as_str() {
+                "label" => me.label = Some(value),
+                "notify" if is_default => me.notify = Some(Monitoring::default().notify),
+                "notify" => me.notify = Some(value.to_owned().try_into()?),
+                "low_space" if is_default => me.low_space = Some(Monitoring::default().low_space),
+                "low_space" => me.low_space = Some(Monitoring::parse_low_space(value)?),
                 _ => me.settings.push(parse(text)?),
             }
         }
@@ -115,13 +132,15 @@ impl<'a> Changes<'a> {
 struct SettingsJson<'a> {
     #[serde(flatten)]
     settings: &'a luna_control::status::Settings,
+    #[serde(flatten)]
+    monitoring: &'a Monitoring,
     label: &'a str,
 }
 
 /// Runs the command.
 pub fn run(args: &TuneArgs) -> Result<()> {
     // luna tune lease=30s
-    let only = args.dir.as_deref().and_then(Path::to_str).filter(|text| text.contains('=') && !text.contains('/'));
+    let only = args.dir.as_deref().and_then(Path::to_str).filter(|text| text.split_once('=').is_some_and(|(key, _)| !key.contains('/')));
     let mount = mounts::chosen(args.dir.as_deref().filter(|_| only.is_none()))?;
     let mut changes = Changes::parse(only.into_iter().chain(args.settings.iter().map(String::as_str)))?;
     let is_change = changes != Changes::default();
@@ -142,6 +161,10 @@ pub fn run(args: &TuneArgs) -> Result<()> {
         let others = find::others_with(label, &before.volume.id)?;
         ensure!(others.is_empty(), "another volume has the label '{label}': {}; choose another one", others.join(", "));
     }
+    if let Some(recipient @ Recipient::Program(path)) = &changes.notify {
+        ensure!(mounts::holding(path)?.is_none(), "{} is on a Luna volume, so it could not report its loss", escaped(path));
+        recipient.program()?;
+    }
     // only the daemon can check the level, so that comes first: a refused one must change nothing
     changes.settings.sort_by_key(|(key, _)| *key != "level");
     for (key, value) in changes.settings {
@@ -150,17 +173,26 @@ pub fn run(args: &TuneArgs) -> Result<()> {
     if let Some(label) = changes.label {
         daemon::ask_recent::<Labeled>(&mount.dir, &Command::Label(label.into()), LABEL_TIMEOUT)?;
     }
+    let changes_monitoring = changes.notify.is_some() || changes.low_space.is_some();
+    if changes_monitoring {
+        Monitoring::change(&JobStore::holding(&mount.dir)?.0, changes.notify, changes.low_space)?;
+    }
     let status = status()?;
     if is_change {
         warn_of_long_mounts(&status.timing);
+    }
+    if !changes_monitoring {
+        // This renews the host's copy of those settings, unless the volume is blocked.
+        luna_health::replication::query::of(&mount.dir, &status);
     }
     show(&status, args.json);
     Ok(())
 }
 
 fn show(status: &Status, is_json: bool) {
+    let monitoring = Monitoring::remembered(&status.volume.id);
     if is_json {
-        print_json(&SettingsJson { settings: &status.settings, label: &status.volume.label });
+        print_json(&SettingsJson { settings: &status.settings, monitoring: &monitoring, label: &status.volume.label });
         return;
     }
     println!("fence={}", in_words("fence", status.setting("fence")));
@@ -173,6 +205,8 @@ fn show(status: &Status, is_json: bool) {
         }
     }
     println!("{RETENTION_KEY}={}", in_words(RETENTION_KEY, status.setting(RETENTION_KEY)));
+    println!("low_space={}%", monitoring.low_space);
+    println!("notify={}", escaped(monitoring.notify.to_string()));
     let possible = status.members.iter().filter_map(|m| m.level).min().unwrap_or(1);
     let support = if status.standalone.is_some() { String::new() } else { format!(" (all hosts support level {possible})") };
     println!("level={}{support}", status.setting("level").max(1));
@@ -229,7 +263,7 @@ fn parse(text: &str) -> Result<(&str, u32)> {
         }
         (RETENTION_KEY, _) => retention_seconds(value)?,
         ("level", level) => level.parse().with_context(|| format!("level: '{level}' is not a number; example: 9"))?,
-        _ => bail!("unknown setting '{key}'; the settings are fence, lease, failover, beat, undelete, level and label"),
+        _ => bail!("unknown setting '{key}'; the settings are fence, lease, failover, beat, undelete, low_space, notify, level and label"),
     };
     Ok((key, number))
 }
@@ -251,7 +285,7 @@ mod tests {
         assert_eq!(parse("undelete=default").expect("reads"), parse("undelete=24h").expect("reads"));
         assert_eq!(parse("undelete=off").expect("reads"), ("undelete", 0));
         let changes = Changes::parse(["label=vms", "level=4"].into_iter()).expect("reads");
-        assert_eq!(changes, Changes { settings: vec![("level", 4)], label: Some("vms") });
+        assert_eq!(changes, Changes { settings: vec![("level", 4)], label: Some("vms"), ..Changes::default() });
         for bad in
             ["lease", "lease=x", "lease=0", "size=3s", "fence=none", "fence=watchdog", "undelete=on", "undelete=5ms", "undelete=366d"]
         {

@@ -35,7 +35,10 @@ const ALL: [Group; 7] = [
     Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split", "defrag"] },
     Group { heading: "High availability", commands: &["ha"] },
     Group { heading: "Backup and replication", commands: &["protect", "vm", "backup", "replica", "export", "send", "receive"] },
-    Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "web", "doctor", "fsck", "confirm-dead"] },
+    Group {
+        heading: "Monitoring and repair",
+        commands: &["status", "disks", "top", "events", "web", "notify", "doctor", "fsck", "confirm-dead"],
+    },
     Group { heading: "Testing and debugging", commands: &["certify", "serve", "demo", "dump"] },
 ];
 

@@ -18,7 +18,7 @@ fn word_fact(name: &str, word: &Value) -> String {
 /// Replies of a daemon that together have every kind of problem.
 fn troubled_replies() -> Vec<Value> {
     let host = json!({
-        "slot": 0, "state": "member", "damage": true, "damaged_register": 9, "full_luns": ["/dev/mapper/a"],
+        "slot": 0, "state": "member", "paths_without_key": ["/dev/sdb"], "damage": true, "damaged_register": 9, "full_luns": ["/dev/mapper/a"],
         "lease": { "margin_ms": 1, "length_ms": 12_000 },
         "rung": { "doubt": "the target cannot store the fence" },
         "space": { "total_bytes": 100, "free_bytes": 1 },

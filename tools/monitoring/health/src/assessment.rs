@@ -42,8 +42,18 @@ pub struct Assessment {
 
 impl Assessment {
     /// Judges the mount on `dir`, whose daemon has replied `status`. Never blocks on the volume.
-    pub fn of_mount(dir: &Path, mut status: Reply<Status>) -> Self {
+    pub fn of_mount(dir: &Path, status: Reply<Status>) -> Self {
         let readings = replication::query::of(dir, &status);
+        Self::with_readings(dir, status, readings)
+    }
+
+    /// Asks the daemon of a mount, and judges its reply or the lack of one.
+    pub fn of_any_mount(mount: &Mount) -> Self {
+        daemon::prompt_status(&mount.dir)
+            .map_or_else(|error| Self::without_reply(mount, &error), |status| Self::of_mount(&mount.dir, status))
+    }
+
+    pub(crate) fn with_readings(dir: &Path, mut status: Reply<Status>, readings: Readings) -> Self {
         let (health, problems) = judged_with(dir, &status, &readings);
         readings.ha.shorten_outage(&mut status);
         Self { status, replication: readings.replication, protection: readings.protection, ha: readings.ha, health, problems }
@@ -138,10 +148,10 @@ impl Serialize for Assessment {
 /// The metrics of the mount on `dir`, whose daemon has replied `status`.
 pub fn metrics(dir: &Path, status: Reply<Status>) -> Result<Sample> {
     let disks = daemon::disks(dir)?;
+    let readings = replication::query::of(dir, &status);
     // High availability, protection and replication have metrics of their own.
     let (health_at_boot, _) = verdict::worst_first(at_next_boot(dir, &status));
     let health = judged(&status, &dir.display().to_string()).0.max(health_at_boot) as u8;
-    let readings = replication::query::of(dir, &status);
     Ok(Sample { status: status.fields, disks, readings, health })
 }
 

@@ -30,7 +30,7 @@ pub fn not_mounted(entry: &FstabEntry) -> Problem {
             ("this host cannot run its VMs".to_owned(), action)
         }
     };
-    Problem { kind: Kind::NotMounted, health: Health::Stopped, why: format!("{source} is not mounted on {dir}; {state}"), action }
+    Problem::new(Kind::NotMounted, Health::Stopped, format!("{source} is not mounted on {dir}; {state}"), action)
 }
 
 /// A volume that was mounted by hand is not expected after a reboot.
@@ -49,7 +49,7 @@ pub(crate) fn lacking_logins(dir: &Path, status: &Status) -> Vec<Problem> {
             Remedy::Conflict(advice) => advice,
             Remedy::Actions(_) => format!("run: luna setup {} {}", paste::word(&luns[0]), paste::path(dir)),
         };
-        Problem { kind: Kind::NoLogin, health: Health::Degraded, why: format!("{}; {}", gap.found, gap.why), action }
+        Problem::new(Kind::NoLogin, Health::Degraded, format!("{}; {}", gap.found, gap.why), action)
     };
     luna_setup::lacking_logins(&host, &luns).into_iter().map(report).collect()
 }

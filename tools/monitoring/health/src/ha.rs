@@ -54,7 +54,7 @@ impl Ha {
     /// The problems of the volume that is mounted on `dir`.
     pub fn problems(&self, dir: &Path) -> Vec<Problem> {
         let action = format!("correct the cause; 'luna ha {}' shows all hosts and VMs", paste::path(dir));
-        let problem = |kind, why: String| Problem { kind, health: Health::Degraded, why: escaped(why), action: action.clone() };
+        let problem = |kind, why: String| Problem::new(kind, Health::Degraded, escaped(why), action.clone());
         let at_risk = |why: &String| problem(Kind::HaAtRisk, format!("high availability is at risk: {why}"));
         let vms = self.report.vms.iter().filter(|vm| vm.state.needs_attention());
         let vms = vms.map(|vm| problem(Kind::VmDown, format!("the VM {} should be running: {}", vm.name, vm.text)));

@@ -1,4 +1,4 @@
-//! Judges volumes and hosts, for `luna status`, `luna doctor` and the metrics.
+//! Judges volumes and hosts, for `luna status`, `luna doctor`, `luna notify` and the metrics.
 //!
 //! [`assessment::Assessment`] is the state of a volume with its problems, and [`doctor::examine`] checks the configuration of a host.
 //!
@@ -10,10 +10,13 @@ pub mod assessment;
 pub mod boot;
 pub mod doctor;
 pub mod ha;
+mod heading;
 pub mod kinds;
 pub mod lost_writes;
 pub mod metrics;
 pub mod next_start;
+pub mod notify;
 pub mod protection;
 pub mod replication;
+pub mod settings;
 pub mod verdict;

@@ -46,7 +46,7 @@ impl LostWrites {
             Self::Unlisted => {
                 let why = format!("a file is incomplete, because {CAUSE}; the volume cannot be read now to find its name");
                 let action = "keep the sources of recent copies and imports, and run this command again later".to_owned();
-                vec![Problem { kind: Kind::LostWrites, health: Health::Degraded, why, action }]
+                vec![Problem::new(Kind::LostWrites, Health::Degraded, why, action)]
             }
             Self::Listed(files) => files.iter().map(|file| file.problem(dir)).collect(),
         }
@@ -79,7 +79,7 @@ impl IncompleteFile {
                  --absolute-names -n {LOST_WRITES} {} 2>/dev/null",
                 paste::path(dir)
             );
-            return Problem { kind: Kind::LostWrites, health: Health::Degraded, why, action };
+            return Problem::new(Kind::LostWrites, Health::Degraded, why, action);
         }
         let (subject, argument) = match &self.path {
             Some(path) => (paste::path(path), paste::path(path)),
@@ -92,7 +92,7 @@ impl IncompleteFile {
             "copy or restore it again, or delete it"
         };
         let action = format!("{remedy}. To use it as it is, run: setfattr -x {LOST_WRITES} {argument}");
-        Problem { kind: Kind::LostWrites, health: Health::Degraded, why, action }
+        Problem::new(Kind::LostWrites, Health::Degraded, why, action)
     }
 }
 

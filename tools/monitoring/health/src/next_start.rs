@@ -28,7 +28,7 @@ const CONFIGURATIONS: &str = "etc/luna";
 const FENCE_OPTIONS: [&str; 3] = ["fence", "fence_cmd", "fence_qmp"];
 
 fn problem(why: String, action: String) -> Problem {
-    Problem { kind: Kind::StartRefused, health: Health::Degraded, why, action }
+    Problem::new(Kind::StartRefused, Health::Degraded, why, action)
 }
 
 /// The problems of a mount and of this host's units.

@@ -44,7 +44,7 @@ impl Protection {
     /// The problems of the volume that is mounted on `dir`.
     pub fn problems(&self, dir: &Path) -> Vec<Problem> {
         let path = |relative: &str| paste::path(&dir.join(relative));
-        let problem = |kind, why: String, action| Problem { kind, health: Health::Degraded, why: escaped(why), action };
+        let problem = |kind, why: String, action| Problem::new(kind, Health::Degraded, escaped(why), action);
         let see_all = || format!("correct the cause; 'luna protect {}' shows all VMs", paste::path(dir));
         let vms = self.report.vms.iter().filter(|vm| vm.state.needs_attention());
         let vms = vms.map(|vm| {

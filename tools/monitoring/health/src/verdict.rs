@@ -3,6 +3,7 @@
 //! Invariant: a command in `action` can be copied to a shell as it is.
 
 pub use crate::kinds::Kind;
+use crate::settings::Monitoring;
 use luna_client::duration::outage;
 use luna_client::fstab;
 use luna_client::local_time;
@@ -10,15 +11,12 @@ use luna_client::paste::word;
 use luna_client::size::human;
 use luna_control::release::{self, PREVIOUS_RELEASE};
 use luna_control::state::{FenceState, HostState, Link, MemberState};
-use luna_control::status::{Conflict, LackingPaths, LostHost, Member, SilentLun, Status};
+use luna_control::status::{Conflict, LackingPaths, LostHost, Member, SilentLun, Space, Status};
 use luna_format::attribute::SHARED;
-use luna_format::pressure::MIN_FREE_PERCENT_FOR_METADATA;
+use luna_format::pressure::{MIN_FREE_PERCENT_FOR_METADATA, MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG};
 use serde::Serialize;
 use std::fmt::{self, Write as _};
 use std::path::Path;
-
-/// Free space below this fraction of the volume is reported, because guests get write errors once it is full.
-const MIN_FREE_FRACTION: f64 = 0.05;
 
 /// The state of a volume as seen from one host, from good to bad.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -58,6 +56,20 @@ pub struct Problem {
     /// The recommended action.
     #[serde(rename = "do")]
     pub action: String,
+    /// The host, LUN or image that tells it from other problems of its kind. Empty where those are listed together.
+    #[serde(skip)]
+    pub subject: String,
+}
+
+impl Problem {
+    /// A problem without a subject.
+    pub fn new(kind: Kind, health: Health, why: String, action: String) -> Self {
+        Self { kind, health, why, action, subject: String::new() }
+    }
+
+    fn about(self, subject: &str) -> Self {
+        Self { subject: subject.to_owned(), ..self }
+    }
 }
 
 /// A shorter loss of the connection is not reported, because the other host may have just failed or just joined.
@@ -94,6 +106,7 @@ fn without_links(r: &Status, target: &str) -> Vec<Problem> {
         stopped,
         lun_outage,
         lacking_paths,
+        paths_without_key,
         full,
         damaged_register,
         damage,
@@ -181,13 +194,13 @@ fn ineffective_attachments(status: &Status, target: &str) -> Vec<Problem> {
         let why =
             format!("{file} gains nothing from being attached: {} % of its recent I/O passed through the daemon ({cause})", 100 - percent);
         let action = "if this lasts, let its VM open the image file instead of the device at its next start".to_owned();
-        Some(Problem { kind: Kind::AttachIneffective, health: Health::Ok, why, action })
+        Some(Problem::new(Kind::AttachIneffective, Health::Ok, why, action))
     };
     status.disks.iter().filter_map(one).collect()
 }
 
 fn problem(kind: Kind, health: Health, why: String, action: String) -> Vec<Problem> {
-    vec![Problem { kind, health, why, action }]
+    vec![Problem::new(kind, health, why, action)]
 }
 
 fn name(r: &Status, slot: u16) -> String {
@@ -247,10 +260,20 @@ fn lacking_paths(status: &Status, target: &str) -> Vec<Problem> {
             );
         }
         why += "; the next failure may stall the VMs of this host";
-        Problem { kind: Kind::PathDown, health: Health::Degraded, why, action }
+        Problem::new(Kind::PathDown, Health::Degraded, why, action).about(lun)
     };
     let is_outage = |paths: &LackingPaths| paths.working == 0 && status.is_lun_unreachable();
     status.lacking_paths.iter().filter(|paths| paths.ms >= PATH_DOWN_MS && !is_outage(paths)).map(one).collect()
+}
+
+fn paths_without_key(status: &Status, _: &str) -> Vec<Problem> {
+    if status.paths_without_key.is_empty() {
+        return Vec::new();
+    }
+    let paths = status.paths_without_key.join(", ");
+    let why = format!("the array keeps refusing this host's reservation key on {paths}; each write over such a path stalls all others");
+    let action = "check the array's log and its limit of registrations for a LUN. If that is reached, give the hosts fewer paths";
+    problem(Kind::PathWithoutKey, Health::Degraded, why, action.into())
 }
 
 /// Some storage refuses even overwrites when it is full, and so the heartbeats.
@@ -280,7 +303,12 @@ fn paused(r: &Status) -> Vec<Problem> {
     };
     let action =
         if is_server { "check the storage target and the network to it" } else { "check the paths: multipath -ll, or nvme list-subsys" };
-    problem(Kind::LunAway, Health::Degraded, format!("{lun} has been unreachable from this host for {since}; {then}"), action.into())
+    let mut why = format!("{lun} has been unreachable from this host for {since}; {then}");
+    let others = Vec::from_iter(r.members.iter().filter(|m| m.has_lost_lun).map(|m| m.name.clone()));
+    if !others.is_empty() {
+        let _ = write!(why, ". It is also unreachable from {}", luna_client::processes::enumerate(others));
+    }
+    problem(Kind::LunAway, Health::Degraded, why, action.into())
 }
 
 /// Heartbeats renew the lease every 0.4 s, so less than 30 % of it remains only if they are late.
@@ -354,7 +382,7 @@ fn conflicts(r: &Status, target: &str) -> Vec<Problem> {
             "power off the VM {which}; use 'virsh destroy', 'qm stop' or 'xl destroy', because a shutdown writes more. To find its process, \
              run: luna disks {file}. If the image is shared on purpose, run: setfattr -n {SHARED} -v 1 {file}"
         );
-        Problem { kind: Kind::TwoWriters, health: Health::Degraded, why, action }
+        Problem::new(Kind::TwoWriters, Health::Degraded, why, action).about(&file)
     };
     // A host that has left or failed is no longer writing.
     let is_member = |slot: &u16| r.members.iter().any(|m| m.slot == *slot && m.state == MemberState::Member);
@@ -367,7 +395,7 @@ fn deleted_in_use(status: &Status, target: &str) -> Vec<Problem> {
         let outlook = if image.retained { "its VM could not start from it again" } else { "its data will be lost when its VM stops" };
         let why = format!("{file} was deleted, but is still in use on {}; {outlook}", image.hosts.join(" and "));
         let action = format!("stop the VM only if the deletion was intended. Otherwise keep it running, and run: {}", image.rescue);
-        Problem { kind: Kind::DeletedInUse, health: Health::Degraded, why, action }
+        Problem::new(Kind::DeletedInUse, Health::Degraded, why, action).about(&file)
     };
     status.deleted_in_use.iter().map(one).collect()
 }
@@ -378,24 +406,26 @@ fn resume(status: &Status, _target: &str) -> Vec<Problem> {
         [] => "that VM or process".to_owned(),
         _ => format!("process {}", luna_client::processes::enumerate(processes.to_vec())),
     };
-    let lost = resume.lost_files.iter().filter(|lost| lost.is_open).map(|lost| Problem {
-        kind: Kind::NotResumed,
-        health: Health::Degraded,
-        why: format!(
-            "{} was not resumed ({}), so its process on this host gets I/O errors{}",
-            word(&lost.file),
-            lost.cause,
-            if lost.has_lost_lock { " for all files, because it has lost its lock" } else { "" }
-        ),
-        action: format!(
-            "stop {} here; before you start it again, check that it is not running on another host",
-            culprit(&lost.failed_processes)
-        ),
+    let lost = resume.lost_files.iter().filter(|lost| lost.is_open).map(|lost| {
+        Problem::new(
+            Kind::NotResumed,
+            Health::Degraded,
+            format!(
+                "{} was not resumed ({}), so its process on this host gets I/O errors{}",
+                word(&lost.file),
+                lost.cause,
+                if lost.has_lost_lock { " for all files, because it has lost its lock" } else { "" }
+            ),
+            format!(
+                "stop {} here; before you start it again, check that it is not running on another host",
+                culprit(&lost.failed_processes)
+            ),
+        )
     });
     let unready = resume.obstacle.iter().filter(|_| !resume.is_automatic).map(|obstacle| {
         let (cause, action) = obstacle.split_once("; ").unwrap_or((obstacle, "unmount the volume and mount it again"));
         let why = format!("the mount option resume has no effect, because {cause}");
-        Problem { kind: Kind::CannotResume, health: Health::Degraded, why, action: action.into() }
+        Problem::new(Kind::CannotResume, Health::Degraded, why, action.into())
     });
     lost.chain(unready).collect()
 }
@@ -406,7 +436,7 @@ fn stuck_bypass(r: &Status, target: &str) -> Vec<Problem> {
         let file = word(&format!("{}/{}", target.trim_end_matches('/'), disk.file));
         let why = format!("FUSE bypass for {file} could not be ended for {waited}, so others that need the image are waiting");
         let action = "check the paths to the LUN with 'multipath -ll', and read this mount's log".to_owned();
-        Some(Problem { kind: Kind::BypassStuck, health: Health::Degraded, why, action })
+        Some(Problem::new(Kind::BypassStuck, Health::Degraded, why, action))
     };
     r.disks.iter().filter_map(one).collect()
 }
@@ -464,7 +494,7 @@ fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
             }
         };
         let (health, action) = without_daemon(r).unwrap_or((health, action));
-        Problem { kind, health, why, action }
+        Problem::new(kind, health, why, action).about(&host)
     };
     failed.map(one).collect()
 }
@@ -488,7 +518,7 @@ fn hosts_that_have_not_left(r: &Status, _: &str) -> Vec<Problem> {
     let Some((health, action)) = without_daemon(r) else { return Vec::new() };
     let one = |m: &Member| {
         let why = format!("{} has stopped writing heartbeats without unmounting the volume", name(r, m.slot));
-        Problem { kind: Kind::NotLeft, health, why, action: action.clone() }
+        Problem::new(Kind::NotLeft, health, why, action.clone())
     };
     r.members.iter().filter(|m| m.silent).map(one).collect()
 }
@@ -509,7 +539,7 @@ fn silent_hosts(r: &Status, _: &str) -> Vec<Problem> {
         let action = format!(
             "check {host} and its paths to the LUN; unless it is off, do not start its VMs elsewhere yet, because they may survive"
         );
-        Problem { kind: Kind::Silent, health: Health::Degraded, why, action }
+        Problem::new(Kind::Silent, Health::Degraded, why, action).about(&host)
     };
     // without a slot, the report was read from the LUN: unmounted hosts are not members there
     let can_know = r.slot.is_some() && r.state == HostState::Member && r.silent_luns.is_empty();
@@ -523,12 +553,12 @@ fn restarting_hosts(r: &Status, _: &str) -> Vec<Problem> {
 
 pub(crate) fn restarting(why: String, host: &str) -> Problem {
     let action = format!("wait; if this persists, check the log of {host} and its paths to the LUN");
-    Problem { kind: Kind::Restarting, health: Health::Recovering, why, action }
+    Problem::new(Kind::Restarting, Health::Recovering, why, action).about(host)
 }
 
 pub(crate) fn lost_socket(dir: &Path) -> Problem {
     let why = "the daemon is running, but its control socket is missing, so its state is unknown and most luna commands fail".to_owned();
-    Problem { kind: Kind::SocketLost, health: Health::Degraded, why, action: luna_client::absence::advice_for_lost_socket(dir) }
+    Problem::new(Kind::SocketLost, Health::Degraded, why, luna_client::absence::advice_for_lost_socket(dir))
 }
 
 /// A host that has lost its connection and stopped its heartbeats is reported as silent, not as a network problem.
@@ -550,7 +580,8 @@ fn fencing(r: &Status, _: &str) -> Vec<Problem> {
 }
 
 fn space(r: &Status, target: &str) -> Vec<Problem> {
-    let Some(s) = r.space.as_ref().filter(|s| (s.free_bytes as f64) < MIN_FREE_FRACTION * s.total_bytes as f64) else {
+    let settings = Monitoring::remembered(&r.volume.id);
+    let Some(s) = r.space.as_ref().filter(|s| s.free_bytes < settings.min_free_bytes(s.total_bytes)) else {
         return metadata_space(r, target);
     };
     let why =
@@ -560,12 +591,15 @@ fn space(r: &Status, target: &str) -> Vec<Problem> {
         0 => format!("find out what uses the space: luna disks {dir}; or extend the LUN, then run: luna grow {dir}"),
         more => format!("the LUN has {} more than the volume uses; run: luna grow {dir}", human(more)),
     };
-    problem(Kind::LowSpace, Health::Degraded, why, action)
+    [problem(Kind::LowSpace, Health::Degraded, why, action), metadata_space(r, target)].concat()
 }
 
 fn metadata_space(r: &Status, target: &str) -> Vec<Problem> {
-    let is_low = |bytes: &u64| r.space.as_ref().is_some_and(|s| *bytes < s.total_bytes / 100 * MIN_FREE_PERCENT_FOR_METADATA);
-    let Some(bytes) = r.space.as_ref().and_then(|s| s.metadata_free_bytes).filter(is_low) else { return Vec::new() };
+    // On a volume that is simply full, defragmenting would not help.
+    let has_free_space = |s: &&Space| s.free_bytes >= s.total_bytes / 100 * MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG;
+    let Some(space) = r.space.as_ref().filter(has_free_space) else { return Vec::new() };
+    let is_low = |bytes: &u64| *bytes < space.total_bytes / 100 * MIN_FREE_PERCENT_FOR_METADATA;
+    let Some(bytes) = space.metadata_free_bytes.filter(is_low) else { return Vec::new() };
     let why =
         format!("the free space is so fragmented that only {} is left for metadata; writes and snapshots fail without it", human(bytes));
     let dir = word(target);
@@ -585,7 +619,7 @@ fn hosts_that_may_resume(r: &Status, _: &str) -> Vec<Problem> {
         let action = format!(
             "until then, start them elsewhere only from their own images; power off {host} before you use an overlay, a clone or a backup"
         );
-        Some(Problem { kind: Kind::MayResume, health: Health::Recovering, why, action })
+        Some(Problem::new(Kind::MayResume, Health::Recovering, why, action).about(host))
     };
     failed.chain(recovered).filter_map(one).collect()
 }
@@ -609,7 +643,7 @@ fn lost_hosts(r: &Status, target: &str) -> Vec<Problem> {
             "see what happened: luna events {dir}; then mount the volume on that host again. If the host is gone for good, run: luna status {dir} --forget {}",
             word(&h.name)
         );
-        Problem { kind: Kind::Missing, health: Health::Ok, why, action }
+        Problem::new(Kind::Missing, Health::Ok, why, action).about(&h.name)
     };
     r.lost.iter().map(one).collect()
 }
@@ -621,13 +655,13 @@ fn links(r: &Status) -> Vec<Problem> {
         if m.link_loses {
             let why = format!("the network is dropping messages to {host}; they go through the LUN instead, which slows down locking");
             let action = format!("check that 1280-byte packets reach {host} ({addr}): ping -M do -s 1252 ADDRESS");
-            return Problem { kind: Kind::LossyNetwork, health: Health::Degraded, why, action };
+            return Problem::new(Kind::LossyNetwork, Health::Degraded, why, action).about(&host);
         }
         let why = format!("no connection to {host}; messages go through the LUN, which slows down locking");
         let action = format!(
             "if this persists, check that {host} is up, that the network works, and that its firewall allows the TCP port ({addr})"
         );
-        Problem { kind: Kind::NoConnection, health: Health::Degraded, why, action }
+        Problem::new(Kind::NoConnection, Health::Degraded, why, action).about(&host)
     };
     let is_cut = |m: &&Member| m.link == Link::Lun && m.link_down_ms.is_none_or(|ms| ms > LINK_DOWN_MS);
     r.members.iter().filter(|m| is_cut(m) && !m.restarting && !is_silent(r, m) && m.state == MemberState::Member).map(one).collect()

@@ -92,6 +92,7 @@ async function fetchPage() {
   const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
   if (!response) throw new Error("luna web does not answer; its host may be down.");
   if (response.status === 400) throw new Error(`${(await response.text()).trim()}.`);
+  if (response.status === 401) throw new Error("The token has changed. Reload the page, and enter the new one as the password.");
   if (!response.ok) throw new Error(`The server replies with status ${response.status}.`);
   return response.text();
 }

@@ -121,10 +121,16 @@ pub(crate) struct Point {
     pub load: Load,
 }
 
+/// That of an image that these hosts have open.
+pub(crate) fn generation_of(uses: &[OpenDisk]) -> Option<u64> {
+    uses.iter().find_map(|disk| disk.generation)
+}
+
 pub(crate) struct History {
     started: Instant,
     volume: Series,
-    images: HashMap<u64, Series>,
+    /// By inode number and generation, because a new image may get the number of a deleted one.
+    images: HashMap<(u64, Option<u64>), Series>,
 }
 
 impl History {
@@ -142,7 +148,7 @@ impl History {
         let sample = |disks| Bucket { start_seconds: now_seconds, samples: 1, sum: Load::of(disks) };
         self.volume.add(sample(disks), VOLUME_STEP_SECONDS);
         for image in disks.chunk_by(|one, next| one.inode == next.inode) {
-            self.images.entry(image[0].inode).or_default().add(sample(image), IMAGE_STEP_SECONDS);
+            self.images.entry((image[0].inode, generation_of(image))).or_default().add(sample(image), IMAGE_STEP_SECONDS);
         }
         self.images.values_mut().chain([&mut self.volume]).for_each(|series| series.expire(now_seconds));
         self.images.retain(|_, series| !series.0.is_empty());
@@ -152,8 +158,10 @@ impl History {
         self.volume.chart(self.seconds(now), VOLUME_STEP_SECONDS)
     }
 
-    pub(crate) fn of_image(&self, now: Instant, inode: u64) -> Chart {
-        self.images.get(&inode).unwrap_or(&Series::default()).chart(self.seconds(now), IMAGE_STEP_SECONDS)
+    pub(crate) fn of_image(&self, now: Instant, inode: u64, generation: Option<u64>) -> Chart {
+        // A host with 0.7.0 reports no generations.
+        let series = self.images.get(&(inode, generation)).or(self.images.get(&(inode, None)));
+        series.unwrap_or(&Series::default()).chart(self.seconds(now), IMAGE_STEP_SECONDS)
     }
 }
 
@@ -174,7 +182,7 @@ mod tests {
         history.record(at(0), &[reading(1, 300.0, 100.0), reading(1, 100.0, 500.0)]);
         history.record(at(1), &[reading(1, 0.0, 0.0)]);
         history.record(at(30), &[reading(1, 10.0, 50.0)]);
-        for chart in [history.of_volume(at(30)), history.of_image(at(30), 1)] {
+        for chart in [history.of_volume(at(30)), history.of_image(at(30), 1, None)] {
             let points: Vec<_> =
                 chart.points.iter().map(|point| (point.age_seconds, point.load.read.iops, point.load.read.latency_us)).collect();
             assert_eq!(points, [(30, 200.0, 200.0), (0, 10.0, 50.0)]);

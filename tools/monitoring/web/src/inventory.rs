@@ -5,6 +5,7 @@ use luna_client::disks::{self, Disk, SpaceReader};
 use luna_client::escape::escaped;
 use luna_client::fragmentation::{requests_per_mib, survey_part};
 use luna_client::images::Policy;
+use luna_client::images::vm::FileId;
 use luna_client::mounts::Mount;
 use luna_client::{daemon, qos};
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,8 @@ use std::path::Path;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Image {
     pub inode: u64,
+    /// Tells it from deleted images that had this inode number.
+    pub generation: Option<u64>,
     pub file: String,
     pub is_snapshot: bool,
     pub deleted: bool,
@@ -31,11 +34,21 @@ pub(crate) struct Image {
     pub claim: Option<String>,
 }
 
+fn generation_of(file: &Path) -> Option<u64> {
+    FileId::of(file).ok().map(|id| id.generation)
+}
+
+/// Whether these may be the generations of one file.
+pub(crate) fn may_be_same(one: Option<u64>, other: Option<u64>) -> bool {
+    one.zip(other).is_none_or(|(one, other)| one == other)
+}
+
 impl Image {
     fn new(root: &Path, disk: &Disk) -> Self {
         let limit = qos::limit_of(&root.join(&disk.file)).ok().filter(|_| !disk.deleted).unwrap_or_default();
         Self {
             inode: disk.inode,
+            generation: if disk.deleted { None } else { generation_of(&root.join(&disk.file)) },
             file: escaped(&disk.file),
             claim: disk.claim.as_ref().map(escaped),
             deleted: disk.deleted,
@@ -74,10 +87,20 @@ pub(crate) struct Inventory {
     pub snapshots: BTreeMap<u64, Snapshot>,
     /// The version from which each one inherits blocks. It has no name if it is kept only for its descendants.
     pub origins: BTreeMap<u64, u64>,
+    /// The space of the volume that was in use throughout the scan.
+    pub allocated_bytes: u64,
+}
+
+fn allocated_bytes(mount: &Mount) -> u64 {
+    daemon::status(&mount.dir)
+        .ok()
+        .and_then(|reply| reply.fields.space)
+        .map_or(0, |space| space.total_bytes.saturating_sub(space.free_bytes))
 }
 
 impl Inventory {
     pub(crate) fn read(mount: &Mount) -> Result<Self> {
+        let allocated_before = allocated_bytes(mount);
         let traffic = daemon::disks(&mount.dir).unwrap_or_default().disks;
         let (images, snapshots) = disks::images_and_snapshots(mount, &traffic, Policy::LargeFiles)?;
         let snapshots: BTreeMap<u64, disks::Snapshot> = snapshots.into_iter().map(|snapshot| (snapshot.inode, snapshot)).collect();
@@ -92,7 +115,12 @@ impl Inventory {
             inventory.images.entry(disk.inode).or_insert_with(|| Image::new(&mount.dir, disk));
         }
         inventory.add_snapshot_totals(&spaces, &mount.dir, &images, &snapshots);
-        Ok(inventory)
+        Ok(Self { allocated_bytes: allocated_before.min(allocated_bytes(mount)), ..inventory })
+    }
+
+    /// The space that was in use at the time of the scan, but not in images.
+    pub(crate) fn other_bytes(&self) -> u64 {
+        self.images.values().map(Image::total_bytes).fold(self.allocated_bytes, u64::saturating_sub)
     }
 
     fn add_snapshot_totals(&mut self, spaces: &SpaceReader, root: &Path, images: &[Disk], snapshots: &BTreeMap<u64, disks::Snapshot>) {
@@ -156,8 +184,15 @@ impl Inventory {
     }
 }
 
-/// The LUN requests that reading 1 MiB of each image takes, by inode number.
-pub(crate) type Fragmentation = BTreeMap<u64, f64>;
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Layout {
+    pub generation: Option<u64>,
+    /// The LUN requests that reading 1 MiB of the image takes.
+    pub requests_per_mib: f64,
+}
+
+/// By inode number.
+pub(crate) type Fragmentation = BTreeMap<u64, Layout>;
 
 /// Like `luna doctor`, it examines as much of each image as the daemon can in one step.
 pub(crate) fn read_fragmentation(root: &Path) -> Result<Fragmentation> {
@@ -166,8 +201,9 @@ pub(crate) fn read_fragmentation(root: &Path) -> Result<Fragmentation> {
         let file = file?;
         if let Ok(false) = file.is_snapshot()
             && let Ok(report) = survey_part(&file.path, 0)
+            && let Some(requests_per_mib) = requests_per_mib(report.found.read_requests, report.found.data_bytes)
         {
-            all.extend(requests_per_mib(report.found.read_requests, report.found.data_bytes).map(|requests| (file.inode, requests)));
+            all.insert(file.inode, Layout { generation: generation_of(&file.path), requests_per_mib });
         }
     }
     Ok(all)

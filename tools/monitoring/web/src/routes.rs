@@ -90,7 +90,7 @@ fn view(request: &Parts, seen: &mut Observations) -> Response<String> {
     match (api_path.unwrap_or(path), query.inode) {
         ("/" | "/overview", _) => render(&Overview::new(seen, summary.time_ms), &summary, &query, is_json),
         ("/images", _) => render(&Images::new(seen, &query), &summary, &query, is_json),
-        ("/image", Some(inode)) => render(&ImageDetails::new(seen, inode), &summary, &query, is_json),
+        ("/image", Some(inode)) => render(&ImageDetails::new(seen, inode, query.generation), &summary, &query, is_json),
         ("/image", None) => refuse(StatusCode::BAD_REQUEST, "Specify the image with ?inode=NUMBER."),
         ("/events", _) => render(&Events::new(seen, &query), &summary, &query, is_json),
         ("/protection", _) => render(&Protection::new(seen, &query), &summary, &query, is_json),

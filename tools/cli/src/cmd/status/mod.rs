@@ -5,6 +5,7 @@
 //! superblock, the heartbeats and the membership log. It never writes. [`luna_health`] makes the judgment.
 
 mod background;
+pub mod check;
 mod resume;
 
 use crate::output::print_json;
@@ -16,7 +17,7 @@ use luna_client::escape::escaped;
 use luna_client::fstab::FstabEntry;
 use luna_client::mounts::{self, Mount};
 use luna_client::size::human;
-use luna_control::state::{DiskState, MemberState};
+use luna_control::state::DiskState;
 use luna_control::{
     Command, Reply, Status,
     reply::Forgotten,
@@ -28,9 +29,8 @@ use luna_health::metrics::Sample;
 use luna_health::protection::Protection;
 use luna_health::replication::rows;
 use luna_health::replication::sets::Replication;
-use luna_health::verdict::{Health, Problem};
+use luna_health::verdict::Health;
 use std::{
-    collections::BTreeSet,
     fmt::Write,
     path::{Path, PathBuf},
     time::Duration,
@@ -54,6 +54,8 @@ The exit status is 0 in all four states, and 1 if the volume is not mounted or i
 both with exit status 0: without DIR on a host with another mount, such a volume is only reported, and --metrics reports luna_health 3 \
 for a volume that is not mounted or whose daemon has exited.
 
+With --check, the exit status is 0 for OK, 1 for RECOVERING or DEGRADED, 2 for STOPPED, and 3 if the health is unknown.
+
 Scripts should use --json, whose keys are stable.
 
 Examples:
@@ -69,6 +71,9 @@ pub struct StatusArgs {
     /// Print metrics in the Prometheus text format
     #[arg(long, conflicts_with = "json")]
     pub metrics: bool,
+    /// Print one line, and exit as a Nagios plugin does
+    #[arg(long, conflicts_with_all = ["json", "metrics", "forget", "forget_paths"])]
+    pub check: bool,
     /// Clear the note that HOST failed and has not returned, on all hosts
     #[arg(long, value_name = "HOST", conflicts_with_all = ["json", "metrics"])]
     pub forget: Option<String>,
@@ -143,8 +148,7 @@ fn all_as_text(args: &StatusArgs, all: &[Mount], absent: &[FstabEntry]) -> Resul
         if all.len() + absent.len() > 1 {
             println!("{}{}", if n == 0 { "" } else { "\n" }, escaped(&entry.dir));
         }
-        let Assessment { status, health, problems, .. } = Assessment::of_absent(entry);
-        print!("{}", heading(&status, health, &problems));
+        print!("{}", Assessment::of_absent(entry).heading());
     }
     Ok(())
 }
@@ -225,7 +229,7 @@ fn show(args: &StatusArgs, target: &Path, absent: &[FstabEntry]) -> Result<()> {
     };
     ensure!(!args.metrics, "{name} is a LUN, and metrics exist only for mounts; specify a mount point");
     assessment.add_absent(absent);
-    let Assessment { status, replication, protection, ha, health, problems } = &assessment;
+    let Assessment { status, replication, protection, ha, .. } = &assessment;
     if let Some(why) = &status.unreadable {
         bail!("cannot parse the daemon's reply: {why}");
     }
@@ -233,7 +237,7 @@ fn show(args: &StatusArgs, target: &Path, absent: &[FstabEntry]) -> Result<()> {
         print_json(&assessment);
         return Ok(());
     }
-    print!("{}{}", heading(status, *health, problems), table(status, replication, protection, ha));
+    print!("{}{}", assessment.heading(), table(status, replication, protection, ha));
     Ok(())
 }
 
@@ -260,35 +264,6 @@ fn metrics_of(dir: &Path, reply: Result<Reply<Status>>) -> Result<Sample> {
 fn health_metric(volume: &str, health: Health) -> Sample {
     let status = Status { volume: Volume { label: volume.into(), ..Volume::default() }, ..Status::default() };
     Sample { status, health: health as u8, ..Sample::default() }
-}
-
-/// The first line, and two lines for each problem.
-fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
-    let hosts = r.members.iter().filter(|m| m.state == MemberState::Member).count();
-    let name = escaped(if r.volume.label.is_empty() { &r.volume.lun } else { &r.volume.label });
-    let space = r.space.as_ref().map_or_default(|s| format!(", {} of {} free", human(s.free_bytes), human(s.total_bytes)));
-    let hosts = match r.slot {
-        _ if r.standalone.is_some() => "standalone mount (read-only, not in a cluster)".into(),
-        None => r.state.to_string(),
-        Some(_) => format!("{hosts} host{}{space}", if hosts == 1 { "" } else { "s" }),
-    };
-    let mut t = format!("{health}: {name}, {hosts}\n");
-    if let Some(freeze) = &r.freeze {
-        let seconds = |ms: u64| ms as f64 / 1000.0;
-        let elapsed = seconds(freeze.ms);
-        let left = seconds(freeze.limit_ms.saturating_sub(freeze.ms));
-        let _ =
-            writeln!(t, "{:<10}by {} for {elapsed:.1} s ('luna freeze'); writes wait for at most {left:.1} s more", "frozen", freeze.by);
-    }
-    for p in problems {
-        let kind = if p.health == Health::Ok { "note" } else { "why" };
-        let _ = writeln!(t, "{kind:<10}{}\n{:<10}{}", escaped(&p.why), "do", escaped(&p.action));
-    }
-    let kinds: BTreeSet<&str> = problems.iter().map(|p| p.kind.name()).collect();
-    if !kinds.is_empty() {
-        let _ = writeln!(t, "{:<10}luna help {}", "more", Vec::from_iter(kinds).join(" "));
-    }
-    t
 }
 
 /// Formats a volume ID as `luna mkfs` prints it. The daemon reports it without dashes.

@@ -388,6 +388,14 @@ pub const CHECKS: &[Check] = &[
         run: migration::check,
     },
     Check {
+        name: "notify",
+        group: Group::Mount,
+        finding: "`luna-notify` is not running, the host lacks `sendmail` or the configured program, or that has refused a message",
+        impact: "nobody hears of a problem",
+        details: "",
+        run: cluster::notifications,
+    },
+    Check {
         name: "proxmox-ha",
         group: Group::Mount,
         finding: "on Proxmox VE, `lease` or `failover` is above 90 s",

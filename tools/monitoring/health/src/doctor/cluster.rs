@@ -10,7 +10,7 @@ use luna_client::limited;
 use luna_client::manual::page;
 use luna_client::size::human;
 use luna_control::names::PORTS;
-use luna_control::resume::{BOOT_FIXED_KERNEL, Resume, has_resend_fixes};
+use luna_control::resume::{Resume, has_resend_fixes, kernel_advice};
 use luna_control::state::{Link, MemberState};
 use luna_control::status::Member;
 use luna_format::cluster::FENCE_WATCHDOG;
@@ -87,7 +87,7 @@ pub(super) fn resume(scene: &Scene) -> Vec<Finding> {
         }
         (None, Some(_)) if !has_resend_fixes(&kernel) => {
             let why = "without the fixes to FUSE_NOTIFY_RESEND up to ed9c881f3b49 (CVE-2026-80860), killing a process while the mount resumes can corrupt kernel memory";
-            finding(State::Warn, &dir, format!("{CAN_RESUME}, but Linux {kernel} may lack fixes for that"), why, BOOT_FIXED_KERNEL)
+            finding(State::Warn, &dir, format!("{CAN_RESUME}, but Linux {kernel} may lack fixes for that"), why, kernel_advice(&kernel))
         }
         (None, Some(resume)) if resume.is_automatic => finding(State::Ok, &dir, format!("resume=auto is on: {CAN_RESUME}"), "", ""),
         (None, Some(resume)) => finding(State::Ok, &dir, resume.obstacle.as_deref().unwrap_or(CAN_RESUME), "", ""),
@@ -250,4 +250,11 @@ pub(super) fn leftovers(scene: &Scene) -> Vec<Finding> {
         Some(finding(State::Warn, &path.display().to_string(), found, why, format!("rm {}", luna_client::paste::path(path))))
     };
     hidden.split(|byte| *byte == 0).map(|path| Path::new(OsStr::from_bytes(path))).filter_map(leftover).collect()
+}
+
+pub(super) fn notifications(scene: &Scene) -> Vec<Finding> {
+    let Some(mount) = &scene.mount else { return Vec::new() };
+    let dir = mount.dir.display().to_string();
+    let why = "no message about a problem can leave this host";
+    mount.notify_obstacles.iter().map(|obstacle| finding(State::Warn, &dir, &obstacle.cause, why, &obstacle.advice)).collect()
 }

@@ -187,7 +187,8 @@ impl Mount {
         let pid = daemon::daemon(dir).map_or(0, |daemon| daemon.pid());
         let hidden_file = mounts::at(dir).ok().flatten().and_then(|mount| hidden_files::below(&mount));
         let other_problems = status.as_ref().map_or_default(|status| problems_in(&replication::query::of(dir, status), dir, status));
-        Self { dir: dir.into(), status, pid, hidden_file, other_problems }
+        let notify_obstacles = status.as_ref().map_or_default(|status| crate::notify::obstacles(dir, &status.volume.id));
+        Self { dir: dir.into(), status, pid, hidden_file, other_problems, notify_obstacles }
     }
 }
 

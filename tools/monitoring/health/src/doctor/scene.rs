@@ -115,6 +115,7 @@ pub(super) struct Mount {
     pub(super) hidden_file: Option<PathBuf>,
     /// Those of the next boot, high availability, protection and replication.
     pub(super) other_problems: Vec<Problem>,
+    pub(super) notify_obstacles: Vec<crate::notify::Obstacle>,
 }
 
 /// A volume whose daemon still runs after its mount point was unmounted.

@@ -75,6 +75,7 @@ pub(super) fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
         pid: 77,
         hidden_file: None,
         other_problems: Vec::new(),
+        notify_obstacles: Vec::new(),
     };
     let given = Some((lun.name.clone(), false));
     let scene = Scene { root, is_clock_right: Some(true), lun: Some(lun), given, mount: Some(mount), ..Scene::default() };

@@ -42,6 +42,7 @@ kinds! {
     LunAway "lun-away" storage::LUN_AWAY;
     LunSlow "lun-slow" storage::LUN_SLOW;
     PathDown "path-down" storage::PATH_DOWN;
+    PathWithoutKey "path-without-key" storage::PATH_WITHOUT_KEY;
     NoLogin "no-login" storage::NO_LOGIN;
     WriteProtected "write-protected" storage::WRITE_PROTECTED;
     BypassStuck "bypass-stuck" storage::BYPASS_STUCK;

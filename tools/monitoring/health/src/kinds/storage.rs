@@ -12,7 +12,7 @@ pub(super) const LUN_AWAY: Explanation = Explanation {
         this one in the meantime.",
     steps: &[
         "Do not reboot the host. That would kill VMs that could have continued.",
-        "Run `luna status` on the other hosts too, because a host without the LUN cannot know their state. If only one host is affected, \
+        "Run `luna status` on the other hosts too, unless it says here that they have lost the LUN. If only one host is affected, \
          suspect its paths. If all are, suspect the array, the server or the storage network.",
         "On a SAN, find the failed paths with `multipath -ll` or `nvme list-subsys`, and with `luna doctor`. With NBD, check the server \
          and its log.",
@@ -46,6 +46,19 @@ pub(super) const PATH_DOWN: Explanation = Explanation {
         "If you have removed it on purpose, run `luna status DIR --forget-paths`.",
     ],
     pages: &["san.md"],
+};
+
+pub(super) const PATH_WITHOUT_KEY: Explanation = Explanation {
+    title: "The array refuses the reservation key on a path",
+    cause: "Each path of each host needs a registration on the array, and a path that came up after the mount did not get one. Usually the \
+        array has reached its limit of registrations for the LUN.",
+    impact: "The array rejects the writes that take this path. Luna repeats them, but stalls the other writes of the host each time.",
+    response: "Luna tries to register the path at least once a minute. A new mount with such a path is refused.",
+    steps: &[
+        "Count the registrations with `sg_persist -k LUN`, and compare them with the limit of the array.",
+        "Remove paths from the hosts until all fit, or unmount the volume on a host that does not need it.",
+    ],
+    pages: &["arrays.md"],
 };
 
 pub(super) const NO_LOGIN: Explanation = Explanation {
@@ -100,7 +113,7 @@ pub(super) const STORAGE_FULL: Explanation = Explanation {
 
 pub(super) const LOW_SPACE: Explanation = Explanation {
     title: "The volume is nearly full",
-    cause: "Less than 5% of the volume is free.",
+    cause: "Less than 15% of the volume is free, or less than `luna tune DIR low_space=PERCENT` has set.",
     impact: "When it is full, allocating writes fail with \"No space left on device\", and QEMU pauses the VM by default. Overwrites \
         still succeed, except on blocks that are shared with a snapshot or a clone.",
     response: "Luna frees the images that it has retained for `luna undelete` as their space is needed, but already counts that space as \

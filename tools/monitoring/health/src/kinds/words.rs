@@ -9,6 +9,7 @@ impl Kind {
             Self::Stopped => "this host has stopped using the volume",
             Self::LunAway => "has been unreachable from this host for",
             Self::PathDown => "the next failure may stall the VMs of this host",
+            Self::PathWithoutKey => "keeps refusing this host's reservation key",
             Self::NoLogin => "would be missing after a reboot",
             Self::NotMounted => "is not mounted on",
             Self::WriteProtected => "has been write-protected for",

@@ -33,11 +33,13 @@ pub fn find(replication: &Replication) -> Vec<Problem> {
             last.why = format!("{} (and likewise for {further} more)", last.why);
         }
     }
-    problems.extend(replication.unknown.iter().filter(|_| replication.has_listing_failed).map(|cause| Problem {
-        kind: Kind::ReplicationUnreadable,
-        health: Health::Degraded,
-        why: format!("cannot read the replication state of this volume: {}", escaped(cause)),
-        action: "correct the cause; until then, no replication set is monitored".to_owned(),
+    problems.extend(replication.unknown.iter().filter(|_| replication.has_listing_failed).map(|cause| {
+        Problem::new(
+            Kind::ReplicationUnreadable,
+            Health::Degraded,
+            format!("cannot read the replication state of this volume: {}", escaped(cause)),
+            "correct the cause; until then, no replication set is monitored".to_owned(),
+        )
     }));
     problems
 }
@@ -47,7 +49,7 @@ fn problem(set: &Set) -> Option<Problem> {
     let error = set.short_error();
     let last_error = error.as_ref().map_or_default(|error| format!("; last error: {error}"));
     let age = approximate(set.unprotected_seconds().unwrap_or(0));
-    let degraded = |kind, why, action| Problem { kind, health: Health::Degraded, why, action };
+    let degraded = |kind, why, action| Problem::new(kind, Health::Degraded, why, action);
     Some(match set.health()? {
         SetHealth::Ok => return None,
         SetHealth::Late => {

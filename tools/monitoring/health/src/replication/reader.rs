@@ -4,6 +4,7 @@
 
 use super::sets::Reading;
 use crate::lost_writes::{self, IncompleteFile};
+use crate::settings::Monitoring;
 use anyhow::{Result, ensure};
 use luna_client::failure::one_line;
 use luna_client::jobs::JobStore;
@@ -54,6 +55,7 @@ pub fn run(dir: &Path, device: &str, coverage: Coverage, output: impl Write + Se
     std::thread::scope(|scope| {
         scope.spawn(|| read_protection(dir, device, coverage, &send));
         scope.spawn(|| read_ha(dir, &send));
+        scope.spawn(|| refresh_settings(dir));
         scope.spawn(|| send(&Message::LostWrites(lost_writes::read(dir)?)));
         read_all(dir, device, &send).or_else(|e| send(&Message::Failed(one_line(&e))))
     })
@@ -70,6 +72,14 @@ fn read_protection(dir: &Path, device: &str, coverage: Coverage, send: &dyn Fn(&
     }
     ensure!(is_mounted(dir, device), "the volume is no longer mounted");
     send(&Message::Protection(report))
+}
+
+/// A standalone mount has the ID of its original, but the settings of the past.
+fn refresh_settings(dir: &Path) -> Result<()> {
+    if mounts::at(dir)?.is_some_and(|mount| !mount.is_standalone()) {
+        Monitoring::refresh(&JobStore { root: dir.to_owned() })?;
+    }
+    Ok(())
 }
 
 fn read_ha(dir: &Path, send: &dyn Fn(&Message) -> Result<()>) -> Result<()> {

@@ -49,7 +49,7 @@ fn not_mounted(dir: &Path) -> Problem {
         return luna_health::boot::not_mounted(&entry);
     }
     let why = format!("no Luna volume is mounted on {}", paste::path(dir));
-    Problem { kind: Kind::Stopped, health: Health::Stopped, why, action: "mount it again; if that fails, run: luna doctor".into() }
+    Problem::new(Kind::Stopped, Health::Stopped, why, "mount it again; if that fails, run: luna doctor".into())
 }
 
 /// Keeps the last known state of the cluster, which is stale from now on.

@@ -90,7 +90,7 @@ pub(super) fn timeline(seen: &Observations) -> Vec<Entry<'_>> {
             }
             "fenced" | "recovery-moved" => unrecovered.get(&event.host).copied(),
             "recovered" => unrecovered.remove(&event.host).inspect(|story| entries[*story].text += " and its files were recovered"),
-            "joined" => absent.remove(&event.host),
+            "joined" => absent.remove(&event.host).inspect(|story| entries[*story].text += "; it has returned"),
             "left" => absent.remove(&event.host).and(None),
             _ => None,
         };
@@ -138,7 +138,7 @@ mod tests {
                 "a failed, last-heartbeat, evicted",
                 "full c",
                 "b failed and its files were recovered, evicted, fenced, recovered",
-                "a failed and its files were recovered, evicted, fenced, recovered, joined"
+                "a failed and its files were recovered; it has returned, evicted, fenced, recovered, joined"
             ]
         );
     }

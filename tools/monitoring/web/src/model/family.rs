@@ -3,16 +3,22 @@
 //! A scan takes time and inode numbers are reused, so the origins may contain a cycle. Each version is therefore visited only once.
 
 use crate::inventory::Inventory;
+use alphanumeric_sort::compare_str;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
 const MAX_ANCESTORS: usize = 500;
 /// A template may have thousands of clones.
 const MAX_BRANCH_VERSIONS: usize = 500;
+/// Deeper branches would not fit on a phone.
+const MAX_DEPTH: usize = 6;
 
 #[derive(Serialize)]
 pub(crate) struct Version<'a> {
     pub inode: u64,
+    pub generation: Option<u64>,
+    /// The number of forks between the line of ancestors and this version.
+    pub depth: usize,
     /// `None` if it has no name, and is kept only because its descendants share its blocks.
     pub file: Option<&'a str>,
     /// Only a snapshot has this time.
@@ -21,15 +27,26 @@ pub(crate) struct Version<'a> {
 }
 
 impl<'a> Version<'a> {
-    fn of(inventory: &'a Inventory, inode: u64) -> Self {
-        let image = inventory.images.get(&inode);
-        match inventory.snapshots.get(&inode) {
-            Some(snapshot) => Self { inode, file: Some(&snapshot.file), taken_ms: Some(snapshot.taken_ms), exclusive: snapshot.exclusive },
-            None => {
-                Self { inode, file: image.map(|image| &*image.file), taken_ms: None, exclusive: image.and_then(|image| image.exclusive) }
+    fn of(inventory: &'a Inventory, inode: u64, depth: usize) -> Self {
+        let unnamed = Self { inode, generation: None, depth, file: None, taken_ms: None, exclusive: None };
+        match (inventory.snapshots.get(&inode), inventory.images.get(&inode)) {
+            (Some(snapshot), _) => {
+                Self { file: Some(&snapshot.file), taken_ms: Some(snapshot.taken_ms), exclusive: snapshot.exclusive, ..unnamed }
             }
+            (None, Some(image)) => Self { generation: image.generation, file: Some(&image.file), exclusive: image.exclusive, ..unnamed },
+            (None, None) => unnamed,
         }
     }
+}
+
+/// These siblings as a stack yields them: the snapshots by age, and then the images by name.
+fn stacked(inventory: &Inventory, siblings: Vec<u64>, depth: usize) -> Vec<Version<'_>> {
+    let mut versions = Vec::from_iter(siblings.into_iter().map(|inode| Version::of(inventory, inode, depth)));
+    let rank = |version: &Version<'_>| (version.file.is_none(), version.taken_ms.unwrap_or(i64::MAX));
+    let by_name = |one: &Version<'_>, other: &Version<'_>| compare_str(one.file.unwrap_or_default(), other.file.unwrap_or_default());
+    versions.sort_by(|one, other| rank(one).cmp(&rank(other)).then_with(|| by_name(one, other)));
+    versions.reverse();
+    versions
 }
 
 #[derive(Serialize)]
@@ -40,7 +57,7 @@ pub(crate) struct Ancestor<'a> {
     pub branches: Vec<Version<'a>>,
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(crate) struct Family<'a> {
     /// From the oldest ancestor to the image itself.
     pub line: Vec<Ancestor<'a>>,
@@ -54,15 +71,20 @@ impl<'a> Family<'a> {
         let mut visited = BTreeSet::new();
         let ancestors = std::iter::successors(Some(inode), |child| inventory.origins.get(child).copied());
         let ancestors: Vec<u64> = ancestors.take_while(|ancestor| visited.insert(*ancestor)).collect();
-        let mut family = Self { line: Vec::new(), omitted: 0 };
+        let mut family = Self::default();
         let mut room = MAX_BRANCH_VERSIONS;
         for ancestor in ancestors {
             let mut branches = Vec::new();
-            let mut pending = children.remove(&ancestor).unwrap_or_default();
+            let mut pending = stacked(inventory, children.remove(&ancestor).unwrap_or_default(), 0);
             while let Some(descendant) = pending.pop() {
-                if visited.insert(descendant) {
-                    branches.extend(Some(Version::of(inventory, descendant)).filter(|version| version.file.is_some()));
-                    pending.extend(children.remove(&descendant).unwrap_or_default());
+                if !visited.insert(descendant.inode) {
+                    continue;
+                }
+                let own_children = children.remove(&descendant.inode).unwrap_or_default();
+                let is_fork = own_children.len() > 1 && descendant.depth < MAX_DEPTH;
+                pending.extend(stacked(inventory, own_children, descendant.depth + usize::from(is_fork)));
+                if descendant.file.is_some() || is_fork {
+                    branches.push(descendant);
                 }
             }
             if family.line.len() == MAX_ANCESTORS {
@@ -72,7 +94,7 @@ impl<'a> Family<'a> {
             family.omitted += branches.len().saturating_sub(room);
             branches.truncate(room);
             room -= branches.len();
-            family.line.push(Ancestor { version: Version::of(inventory, ancestor), branches });
+            family.line.push(Ancestor { version: Version::of(inventory, ancestor, 0), branches });
         }
         family.line.reverse();
         family
@@ -97,6 +119,18 @@ mod tests {
         let shape: Vec<(u64, Vec<u64>)> =
             line.iter().map(|one| (one.version.inode, one.branches.iter().map(|other| other.inode).collect())).collect();
         assert_eq!(shape, [(1, vec![4, 5]), (2, vec![]), (3, vec![])]);
+    }
+
+    #[test]
+    fn siblings_are_sorted_and_a_clone_of_a_clone_lies_deeper() {
+        let mut inventory = inventory([(2, 1), (3, 1), (4, 1), (5, 1), (6, 5), (7, 5)]);
+        inventory.images.remove(&5);
+        for (inode, name) in [(3, "vm-10"), (4, "vm-2"), (6, "web-copy"), (7, "web")] {
+            inventory.images.insert(inode, Image { file: name.into(), ..Image::default() });
+        }
+        let branches = Family::of(&inventory, 2).line.remove(0).branches;
+        let shape = Vec::from_iter(branches.iter().map(|version| (version.file.unwrap_or("base"), version.depth)));
+        assert_eq!(shape, [("vm-2", 0), ("vm-10", 0), ("base", 0), ("web", 1), ("web-copy", 1)]);
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use super::family::Family;
 use super::query::{Column, Paged, Query};
-use crate::history::{Chart, Load, Rate};
-use crate::inventory::Image;
+use crate::history::{Chart, Load, Rate, generation_of};
+use crate::inventory::{Image, Snapshot, may_be_same};
 use crate::observations::{Freshness, Observations};
 use luna_client::escape::escaped;
 use luna_control::disks::OpenDisk;
@@ -35,12 +35,17 @@ impl<'a> Row<'a> {
             image.to_mut().size = *size;
             image.to_mut().used = *used;
         }
+        if image.generation.is_none() && !uses.is_empty() {
+            image.to_mut().generation = generation_of(uses);
+        }
+        let scanned = seen.inventory.value.images.get(&image.inode);
+        let layout = seen.fragmentation.value.get(&image.inode).filter(|layout| may_be_same(layout.generation, image.generation));
         Self {
-            is_scanned: seen.inventory.value.images.contains_key(&image.inode),
+            is_scanned: scanned.is_some_and(|scanned| may_be_same(scanned.generation, image.generation)),
             hosts: uses.iter().filter_map(|disk| seen.status().member(disk.slot)).map(|host| escaped(&host.name)).collect(),
             load: (!uses.is_empty()).then(|| Load::of(uses)),
             attached: uses.iter().filter_map(|disk| disk.attached).max(),
-            requests_per_mib: seen.fragmentation.value.get(&image.inode).copied(),
+            requests_per_mib: layout.map(|layout| layout.requests_per_mib),
             image,
         }
     }
@@ -52,7 +57,7 @@ impl<'a> Row<'a> {
     pub(crate) fn compare(&self, other: &Self, column: Column) -> Ordering {
         let by = |figure: fn(&Self) -> Option<f64>| figure(self).partial_cmp(&figure(other)).unwrap_or(Ordering::Equal);
         match column {
-            Column::Name => self.image.file.cmp(&other.image.file),
+            Column::Name => alphanumeric_sort::compare_str(&self.image.file, &other.image.file),
             Column::Host => (self.hosts.is_empty(), &self.hosts).cmp(&(other.hosts.is_empty(), &other.hosts)),
             Column::Iops => by(|row| Some(row.rate()?.iops.into())),
             Column::Throughput => by(|row| Some(row.rate()?.bytes_per_s.into())),
@@ -60,6 +65,7 @@ impl<'a> Row<'a> {
             Column::Size => self.image.size.cmp(&other.image.size),
             Column::Used => self.image.used.cmp(&other.image.used),
             Column::Snapshots => self.image.snapshots_reclaimable.cmp(&other.image.snapshots_reclaimable),
+            Column::Total => self.image.total_bytes().cmp(&other.image.total_bytes()),
             Column::Limit => (self.image.limit_iops, self.image.limit_mibs).cmp(&(other.image.limit_iops, other.image.limit_mibs)),
             Column::Attached => self.attached.cmp(&other.attached),
             Column::Fragmentation => by(|row| row.requests_per_mib),
@@ -72,9 +78,13 @@ pub(super) fn all_rows(seen: &Observations) -> Vec<Row<'_>> {
     let inventory = &seen.inventory.value;
     let by_image = seen.traffic().unwrap_or_default().chunk_by(|one, next| one.inode == next.inode);
     let mut open: BTreeMap<u64, &[OpenDisk]> = by_image.map(|uses| (uses[0].inode, uses)).collect();
-    let scanned =
-        inventory.images.values().map(|image| Row::new(seen, Cow::Borrowed(image), open.remove(&image.inode).unwrap_or_default()));
-    let mut rows: Vec<Row<'_>> = scanned.collect();
+    let mut rows = Vec::new();
+    for image in inventory.images.values() {
+        // An image that was deleted since the scan may have passed its inode number on.
+        if open.get(&image.inode).is_none_or(|uses| may_be_same(generation_of(uses), image.generation)) {
+            rows.push(Row::new(seen, Cow::Borrowed(image), open.remove(&image.inode).unwrap_or_default()));
+        }
+    }
     for (inode, uses) in open {
         let snapshot = inventory.snapshots.get(&inode);
         let file = snapshot.map(|snapshot| snapshot.file.clone()).or_else(|| uses.iter().find_map(|disk| disk.file.as_ref()).map(escaped));
@@ -108,8 +118,16 @@ impl<'a> Images<'a> {
             let order = if is_ascending { one.compare(other, column) } else { other.compare(one, column) };
             order.then_with(|| one.compare(other, Column::Name))
         });
-        let images = query
-            .select(rows, |row| format!("{} {} {}", row.image.file, row.hosts.join(" "), row.image.claim.as_deref().unwrap_or_default()));
+        let mut snapshot_names = BTreeMap::<&str, Vec<&str>>::new();
+        if !query.search.is_empty() {
+            for Snapshot { file, .. } in seen.inventory.value.snapshots.values() {
+                snapshot_names.entry(file.rsplit_once('@').unwrap_or_default().0).or_default().push(file);
+            }
+        }
+        let images = query.select(rows, |Row { image, hosts, .. }| {
+            let snapshots = snapshot_names.get(&*image.file).map_or_default(|names| names.join(" "));
+            format!("{} {} {} {snapshots}", image.file, hosts.join(" "), image.claim.as_deref().unwrap_or_default())
+        });
         Self { freshness: seen.inventory.freshness(seen.volume_obstacle()), images }
     }
 }
@@ -124,12 +142,15 @@ pub(crate) struct ImageDetails<'a> {
 }
 
 impl<'a> ImageDetails<'a> {
-    pub(crate) fn new(seen: &'a Observations, inode: u64) -> Self {
+    /// Without a `generation`, it shows whichever image has the inode number now.
+    pub(crate) fn new(seen: &'a Observations, inode: u64, generation: Option<u64>) -> Self {
+        let image = all_rows(seen).into_iter().find(|row| row.image.inode == inode && may_be_same(row.image.generation, generation));
+        let is_outdated = image.as_ref().is_none_or(|row| !row.is_scanned && !row.image.is_snapshot);
         Self {
             freshness: seen.inventory.freshness(seen.volume_obstacle()),
-            image: all_rows(seen).into_iter().find(|row| row.image.inode == inode),
-            chart: seen.history.of_image(Instant::now(), inode),
-            family: Family::of(&seen.inventory.value, inode),
+            chart: seen.history.of_image(Instant::now(), inode, image.as_ref().map_or(generation, |row| row.image.generation)),
+            family: if is_outdated { Family::default() } else { Family::of(&seen.inventory.value, inode) },
+            image,
         }
     }
 }

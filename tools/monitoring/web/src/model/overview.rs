@@ -6,6 +6,7 @@ use super::protection::Tally;
 use super::query::Column;
 use super::topology::Topology;
 use crate::history::{Chart, Load};
+use crate::inventory::Inventory;
 use crate::observations::{Freshness, Observations};
 use luna_control::status::Space;
 use luna_ha::report::{Vm, VmState};
@@ -36,7 +37,7 @@ pub(crate) struct Capacity {
 }
 
 impl Capacity {
-    fn new(space: &Space, scanned: Option<&[Row<'_>]>) -> Self {
+    fn new(space: &Space, inventory: &Inventory, scanned: Option<&[Row<'_>]>) -> Self {
         let Space { total_bytes, free_bytes, retained_bytes, .. } = *space;
         let allocated = total_bytes.saturating_sub(free_bytes);
         let sum = |bytes: fn(&Row<'_>) -> u64| scanned.map(|rows| rows.iter().map(bytes).fold(0, u64::saturating_add));
@@ -44,6 +45,7 @@ impl Capacity {
         let snapshot_bytes =
             sum(|row| row.image.snapshots_reclaimable.unwrap_or(0)).filter(|_| is_counted).map(|bytes| bytes.min(allocated));
         let provisioned_bytes = sum(|row| if row.image.is_snapshot { 0 } else { row.image.size });
+        let listed_bytes = if is_counted { sum(|row| row.image.total_bytes()) } else { None };
         Self {
             total_bytes,
             used_bytes: allocated - snapshot_bytes.unwrap_or(0),
@@ -51,7 +53,8 @@ impl Capacity {
             free_bytes,
             retained_bytes,
             provisioned_bytes,
-            other_bytes: sum(|row| row.image.total_bytes()).filter(|_| is_counted).map(|listed| allocated.saturating_sub(listed)),
+            // What has been allocated since the scan may be a new image.
+            other_bytes: listed_bytes.map(|listed| allocated.saturating_sub(listed).min(inventory.other_bytes())),
         }
     }
 }
@@ -106,15 +109,17 @@ impl<'a> Overview<'a> {
     pub(crate) fn new(seen: &'a Observations, now_ms: i64) -> Self {
         let rows = all_rows(seen);
         let images_freshness = seen.inventory.freshness(seen.volume_obstacle());
-        let space = |row: &Row<'_>| row.image.total_bytes();
+        let scanned = images_freshness.age_seconds.map(|_| &rows[..]);
         let active = rows.iter().filter(|row| row.rate().is_some_and(|rate| rate.iops > 0.0));
         Self {
             topology: Topology::new(seen),
-            capacity: seen.status().space.as_ref().map(|space| Capacity::new(space, images_freshness.age_seconds.map(|_| &rows[..]))),
+            capacity: seen.status().space.as_ref().map(|space| Capacity::new(space, &seen.inventory.value, scanned)),
             load: seen.traffic().map(Load::of),
             chart: seen.history.of_volume(Instant::now()),
             busiest: greatest(active.collect(), |one, other| one.compare(other, Column::Iops)),
-            largest: greatest(rows.iter().filter(|row| space(row) > 0).collect(), |one, other| space(one).cmp(&space(other))),
+            largest: greatest(rows.iter().filter(|row| row.image.total_bytes() > 0).collect(), |one, other| {
+                one.compare(other, Column::Total)
+            }),
             images_freshness,
             events_freshness: seen.events.freshness(seen.lun_obstacle()),
             events: notable_events(seen, now_ms.cast_unsigned()),

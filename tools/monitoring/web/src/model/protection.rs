@@ -40,12 +40,16 @@ impl<'a> Protection<'a> {
     pub(crate) fn new(seen: &'a Observations, query: &Query) -> Self {
         let report = &seen.protection.value.protection.report;
         let replication = &seen.protection.value.replication;
+        let mut vms = Vec::from_iter(&report.vms);
+        for same_state in vms.chunk_by_mut(|one, next| one.state == next.state) {
+            same_state.sort_by(|one, other| alphanumeric_sort::compare_str(&one.vm, &other.vm));
+        }
         Self {
             tally: Tally::new(seen),
             has_policy: !report.policies.is_empty(),
             service_hosts: &report.hosts,
             errors: report.errors.iter().chain(&replication.unknown).collect(),
-            vms: query.select(report.vms.iter().collect(), |vm| format!("{} {}", vm.vm, vm.state.name())),
+            vms: query.select_with_state(vms, |vm| format!("{} {}", vm.vm, vm.names.join(" ")), |vm| vm.state.name()),
             other_jobs: query.select(report.other_jobs.iter().collect(), |report| report.job.source.clone()),
             replication_sets: query.select(replication.sets.iter().collect(), |set| set.name.clone()),
         }

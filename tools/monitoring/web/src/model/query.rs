@@ -2,6 +2,8 @@
 
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
+use unicode_normalization::UnicodeNormalization;
+use unicode_normalization::char::is_combining_mark;
 
 const DEFAULT_ROWS: usize = 50;
 /// Bounds the size of a reply, which stays in memory until the client has read it.
@@ -23,6 +25,7 @@ pub(crate) enum Column {
     Size,
     Used,
     Snapshots,
+    Total,
     Limit,
     Attached,
     Fragmentation,
@@ -44,6 +47,7 @@ pub(crate) struct Query {
     pub page: Option<usize>,
     pub rows: Option<usize>,
     pub inode: Option<u64>,
+    pub generation: Option<u64>,
 }
 
 /// One page of a list.
@@ -55,6 +59,10 @@ pub(crate) struct Paged<T> {
     pub page: usize,
     pub pages: usize,
     pub items: Vec<T>,
+}
+
+fn folded(text: &str) -> String {
+    text.nfkd().filter(|letter| !is_combining_mark(*letter)).flat_map(char::to_lowercase).collect()
 }
 
 impl Query {
@@ -80,13 +88,19 @@ impl Query {
         self.order.map_or(matches!(self.column(), Column::Name | Column::Host), |order| order == Order::Ascending)
     }
 
-    /// The requested page of those items whose text has all words of the search, in any case. A page beyond the end gives the last one.
-    pub(crate) fn select<T>(&self, mut items: Vec<T>, text: impl Fn(&T) -> String) -> Paged<T> {
-        let words: Vec<String> = self.search.split_whitespace().map(str::to_lowercase).collect();
+    /// The requested page of those items whose text has all words of the search, whatever their case and accents. A page beyond the end
+    /// gives the last one.
+    pub(crate) fn select<T>(&self, items: Vec<T>, text: impl Fn(&T) -> String) -> Paged<T> {
+        self.select_with_state(items, text, |_| "")
+    }
+
+    /// Like [`Self::select`], but a word may also be the beginning of the state of an item. "protected" must not find "unprotected".
+    pub(crate) fn select_with_state<T>(&self, mut items: Vec<T>, text: impl Fn(&T) -> String, state: fn(&T) -> &str) -> Paged<T> {
+        let words: Vec<String> = self.search.split_whitespace().map(folded).collect();
         if !words.is_empty() {
             items.retain(|item| {
-                let text = text(item).to_lowercase();
-                words.iter().all(|word| text.contains(word))
+                let text = folded(&text(item));
+                words.iter().all(|word| text.contains(word) || state(item).starts_with(word))
             });
         }
         let rows = self.rows.unwrap_or(DEFAULT_ROWS);

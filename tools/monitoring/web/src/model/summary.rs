@@ -58,7 +58,7 @@ fn why_unknown(seen: &Observations) -> Option<String> {
     let Verdict { health, is_complete, .. } = seen.verdict.value;
     (health == Health::Ok && !is_complete).then(|| match seen.protection.freshness(seen.volume_obstacle()).reason {
         Some(reason) => format!("the protection of VMs cannot be checked: {reason}"),
-        None => "the hosts and LUNs are healthy, and the protection of VMs is being checked".into(),
+        None => "the protection of VMs is being checked".into(),
     })
 }
 

@@ -37,7 +37,7 @@ impl View for ImageDetails<'_> {
             @if let Some(row) = &self.image {
                 (charts::all(&self.chart, row.load))
                 section #family .card {
-                    header { h2 { "Snapshots and clones" } small { "Oldest first, with the space that deleting each one frees" } }
+                    header { h2 { "Snapshots and clones" } small { "Each below its origin, with the space that deleting each one frees" } }
                     (tree(&self.family, row.image.inode))
                 }
             }
@@ -46,7 +46,7 @@ impl View for ImageDetails<'_> {
 }
 
 fn tree(family: &Family<'_>, current: u64) -> Html {
-    if matches!(&family.line[..], [only] if only.branches.is_empty()) {
+    if family.line.len() <= 1 && family.line.iter().all(|only| only.branches.is_empty()) {
         return html! { p.empty { "No snapshot or clone is known to share blocks with this image." } };
     }
     html! {
@@ -54,11 +54,23 @@ fn tree(family: &Family<'_>, current: u64) -> Html {
             @for ancestor in &family.line {
                 li.current[ancestor.version.inode == current] {
                     (version(&ancestor.version, current))
-                    @if !ancestor.branches.is_empty() { ul.tree { @for branch in &ancestor.branches { li { (version(branch, current)) } } } }
+                    (branches(&ancestor.branches, current))
                 }
             }
         }
         @if family.omitted > 0 { small { "Not shown: " (plural(family.omitted, "more distant relative")) "." } }
+    }
+}
+
+/// Each version is followed by its descendants, which lie deeper.
+fn branches(versions: &[Version<'_>], current: u64) -> Html {
+    let Some(first) = versions.first() else { return html! {} };
+    html! {
+        ul.tree {
+            @for branch in versions.chunk_by(|_, next| next.depth > first.depth) {
+                li { (version(&branch[0], current)) (branches(&branch[1..], current)) }
+            }
+        }
     }
 }
 
@@ -69,7 +81,7 @@ fn version(version: &Version<'_>, current: u64) -> Html {
                 (None, _) => { span.muted { "Shared base" } small { "has no name, and is kept for its clones" } }
                 (Some(file), _) if version.inode == current => { b { (file) } small { "this image" } }
                 (Some(file), Some(taken_ms)) => { span { (file) } small { "snapshot, " (from_unix_ms(taken_ms).unwrap_or_default()) } }
-                (Some(file), None) => { (image_link(version.inode, file)) small { "writable image" } }
+                (Some(file), None) => { (image_link(version.inode, version.generation, file)) small { "writable image" } }
             }
             span.number { (version.exclusive.map_or_default(human)) }
         }

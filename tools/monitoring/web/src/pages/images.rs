@@ -12,7 +12,7 @@ use luna_client::size::human;
 use maud::{Html, html};
 
 /// Each column with its title and an explanation.
-pub(super) const COLUMNS: [(Column, &str, &str); 11] = [
+pub(super) const COLUMNS: [(Column, &str, &str); 12] = [
     (Column::Name, "Image", "The path below the mount point"),
     (Column::Host, "Host", "The hosts that have the image open"),
     (Column::Iops, "IOPS", "Reads and writes during the last two seconds"),
@@ -21,6 +21,7 @@ pub(super) const COLUMNS: [(Column, &str, &str); 11] = [
     (Column::Size, "Size", "The size that the guest sees"),
     (Column::Used, "Used", "Allocated space, including blocks shared with snapshots and clones"),
     (Column::Snapshots, "Snapshots", "Their number, and the space that deleting all of them frees"),
+    (Column::Total, "Total", "The used space, and the space that only its snapshots hold"),
     (Column::Limit, "Limit", "Set with luna limit"),
     (Column::Attached, "Attached", "Whether luna attach has made it a block device"),
     (Column::Fragmentation, "Fragmentation", "LUN requests to read 1 MiB in sequence; 1 is contiguous"),
@@ -34,7 +35,7 @@ impl View for Images<'_> {
         html! {
             (layout::alert(summary))
             section #images .card {
-                (search_heading("Images", "Search by name or host", query))
+                (search_heading("Images", "Search by name, snapshot or host", query))
                 (age_note(&self.freshness))
                 @if self.images.total == 0 {
                     (empty(&self.freshness, query, "There are no images of 16 MiB or more."))
@@ -90,7 +91,7 @@ pub(super) fn cell(row: &Row<'_>, column: Column) -> Html {
     let image = &row.image;
     let limit = Limit { iops: image.limit_iops.unwrap_or(0), mibs: image.limit_mibs.unwrap_or(0) };
     let text = or_none(match column {
-        Column::Name => return html! { (image_link(image.inode, &image.file)) (tags(row)) },
+        Column::Name => return html! { (image_link(image.inode, image.generation, &image.file)) (tags(row)) },
         Column::Host => (!row.hosts.is_empty()).then(|| row.hosts.join(", ")),
         Column::Iops => row.rate().map(|rate| figures::iops(rate.iops)),
         Column::Throughput => row.rate().map(|rate| figures::throughput(rate.bytes_per_s)),
@@ -100,6 +101,7 @@ pub(super) fn cell(row: &Row<'_>, column: Column) -> Html {
         Column::Snapshots => {
             (image.snapshots > 0).then(|| format!("{} ({})", count(image.snapshots), human_or_unknown(image.snapshots_reclaimable)))
         }
+        Column::Total => Some(human(image.total_bytes())),
         Column::Limit => (limit != Limit::default()).then(|| qos::describe(limit)),
         Column::Attached => row.attached.map(|is_attached| if is_attached { "as a device" } else { "used as a file" }.into()),
         Column::Fragmentation => {

@@ -75,7 +75,7 @@ fn busiest(overview: &Overview<'_>) -> Html {
                 @for row in &overview.busiest {
                     @let load = row.load.unwrap_or_default();
                     li #{ "busy-" (row.image.inode) } {
-                        (image_link(row.image.inode, &row.image.file)) b { (figures::iops(load.total().iops)) " IOPS" }
+                        (image_link(row.image.inode, row.image.generation, &row.image.file)) b { (figures::iops(load.total().iops)) " IOPS" }
                         (bar(load.read.iops as u64, load.write.iops as u64, most as u64))
                         small { (row.hosts.join(", ")) } small { (figures::throughput(load.total().bytes_per_s)) }
                     }
@@ -92,12 +92,12 @@ fn largest(overview: &Overview<'_>) -> Html {
     let most = overview.largest.first().map_or(0, |row| row.image.total_bytes());
     html! {
         section #largest .card {
-            header { h2 title="Blocks that clones share count for each of them" { "Largest images" } a href="images?sort=used" { "All by space" } }
+            header { h2 title="Blocks that clones share count for each of them" { "Largest images" } a href="images?sort=total" { "All by space" } }
             (age_note(&overview.images_freshness))
             ol.ranking {
                 @for Row { image, .. } in &overview.largest {
                     li #{ "large-" (image.inode) } {
-                        (image_link(image.inode, &image.file)) b { (human(image.total_bytes())) }
+                        (image_link(image.inode, image.generation, &image.file)) b { (human(image.total_bytes())) }
                         (bar(image.live_bytes(), image.snapshots_reclaimable.unwrap_or(0), most))
                         small { @if image.deleted { "deleted, but still open" } @else if image.is_snapshot { "snapshot" } @else { (human(image.size)) " provisioned" } }
                         small { @if image.snapshots > 0 { (human_or_unknown(image.snapshots_reclaimable)) " in snapshots" } }

@@ -85,8 +85,8 @@ pub(super) fn bar(first: u64, second: u64, whole: u64) -> Html {
     }
 }
 
-pub(super) fn image_link(inode: u64, file: &str) -> Html {
-    html! { a.name href={ "image?inode=" (inode) } { (file) } }
+pub(super) fn image_link(inode: u64, generation: Option<u64>, file: &str) -> Html {
+    html! { a.name href={ "image" (Query { inode: Some(inode), generation, ..Query::default() }.link()) } { (file) } }
 }
 
 pub(super) fn search_heading(title: &str, hint: &str, query: &Query) -> Html {

@@ -32,7 +32,7 @@ fn cluster(name: &str, images: u64) -> Mutex<Observations> {
     let traffic = vec![OpenDisk { inode: 7, write: Traffic { per_s: 5.0, ..Traffic::default() }, ..OpenDisk::default() }];
     seen.history.record(Instant::now(), &traffic);
     seen.cluster.set(Cluster { status, luns, traffic: Some(traffic) }, Duration::MAX);
-    let problem = Problem { kind: Kind::Damage, health: Health::Degraded, why: text(), action: format!("run: {name}") };
+    let problem = Problem::new(Kind::Damage, Health::Degraded, text(), format!("run: {name}"));
     seen.verdict.set(Verdict { health: Health::Degraded, problems: vec![problem], is_complete: true }, Duration::MAX);
     let image =
         |inode| (inode, Image { inode, file: escaped(format!("{name}-{inode}.raw")), size: u64::MAX / 2, used: inode, ..Image::default() });
@@ -91,6 +91,49 @@ fn names_and_searches_stay_text_in_every_view() {
             assert_eq!(json(&shared, &format!("/api{target}"))["volume"], escaped(&name));
         }
     }
+}
+
+#[test]
+fn an_image_with_the_inode_of_a_deleted_one_inherits_nothing() {
+    let shared = cluster("VM", 8);
+    let open = |generation| {
+        let write = Traffic { per_s: 5.0, ..Traffic::default() };
+        vec![OpenDisk { inode: 3, generation: Some(generation), file: Some("new.raw".into()), write, ..OpenDisk::default() }]
+    };
+    let mut seen = shared.lock();
+    seen.history.record(Instant::now(), &open(1));
+    seen.inventory.value.images.entry(3).and_modify(|image| image.generation = Some(1));
+    drop(seen);
+    assert!(request(&shared, "GET", "/images").body().contains("image?inode=3&amp;generation=1"));
+    assert_ne!(json(&shared, "/api/image?inode=3&generation=1")["chart"]["points"], serde_json::json!([]));
+    shared.lock().cluster.value.traffic = Some(open(2));
+    assert_eq!(json(&shared, "/api/image?inode=3&generation=1")["image"], Value::Null);
+    let new = json(&shared, "/api/image?inode=3");
+    assert_eq!([&new["image"]["file"], &new["chart"]["points"]], [&"new.raw".into(), &serde_json::json!([])]);
+}
+
+#[test]
+fn space_that_was_allocated_after_the_scan_is_not_called_metadata() {
+    let shared = cluster("VM", 2);
+    shared.lock().inventory.value.allocated_bytes = 10;
+    shared.lock().cluster.value.status.space = Some(Space { total_bytes: 1000, free_bytes: 100, ..Space::default() });
+    assert_eq!(json(&shared, "/api/overview")["capacity"]["other_bytes"], 7);
+}
+
+#[test]
+fn a_search_ignores_accents_finds_snapshots_and_tells_states_apart() {
+    let shared = cluster("Café", 12);
+    let snapshot = crate::inventory::Snapshot { file: "Café-9.raw@before-upgrade".into(), ..Default::default() };
+    shared.lock().inventory.value.snapshots.insert(99, snapshot);
+    for (target, list, total) in [
+        ("images?search=cafe", "images", 12),
+        ("images?search=before-up", "images", 1),
+        ("protection?search=unprot", "vms", 1),
+        ("protection?search=protected", "vms", 0),
+    ] {
+        assert_eq!(json(&shared, &format!("/api/{target}"))[list]["total"], total, "{target}");
+    }
+    assert_eq!(json(&shared, "/api/images?sort=name")["images"]["items"][1]["inode"], 2);
 }
 
 #[test]
