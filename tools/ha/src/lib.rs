@@ -9,6 +9,7 @@
 pub mod admin;
 mod bookkeeping;
 mod checking;
+mod departure;
 mod doubts;
 pub mod drain;
 mod fixed_file;

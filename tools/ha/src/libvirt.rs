@@ -1,9 +1,9 @@
 //! The processes of libvirt on this host: whether it is ready, and what has become of a QEMU.
 
+use crate::departure;
 use crate::marks::{self, Mark};
 use crate::store::Lack;
 use anyhow::Result;
-use luna_client::system::is_shutdown_announced;
 use luna_guests::Host;
 use luna_guests::domains::Domain;
 use luna_ha_core::{Cause, Ending, Starter};
@@ -68,7 +68,7 @@ pub(crate) fn ending(mark: &Mark, reason: Option<&str>) -> Ending {
     match reason.map(String::from).or_else(|| logged_reason(mark)).as_deref() {
         Some("migrated") => Ending::Migrated,
         Some("failed") | None if !mark.has_run => Ending::FailedStart,
-        _ if is_shutdown_announced() => Ending::Interrupted(Cause::HostShutdown),
+        _ if departure::detect() => Ending::Interrupted(Cause::HostShutdown),
         Some("shutdown" | "destroyed" | "saved" | "from snapshot" | "from-snapshot") => Ending::Deliberate,
         _ => Ending::Interrupted(Cause::Crash),
     }

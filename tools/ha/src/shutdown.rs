@@ -1,7 +1,8 @@
 //! What systemd runs around the end of the service.
 
+use crate::departure;
 use crate::libvirt::{self, QUERY_TIMEOUT};
-use crate::marks::{self, Mark, Marks};
+use crate::marks::{Mark, Marks};
 use crate::store::Presence;
 use crate::volume::{self, Volume};
 use anyhow::Result;
@@ -9,7 +10,6 @@ use luna_client::local_time::now_ms;
 use luna_client::{concurrent, progress, system};
 use luna_ha_core::Priority;
 use rustix::process::Signal;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// For the guests of one priority. `libvirt-guests` then deals with those that are left.
@@ -17,14 +17,6 @@ const MAX_SHUTDOWN_TIME: Duration = Duration::from_mins(2);
 /// A guest that is still booting misses the request.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-fn flag() -> PathBuf {
-    Path::new(marks::DIRECTORY).join("host.stopping")
-}
-
-pub(crate) fn has_begun() -> bool {
-    flag().exists()
-}
 
 fn running(priority: Priority) -> Vec<(String, Mark)> {
     let unended =
@@ -37,7 +29,7 @@ pub fn stop_vms() -> Result<()> {
     if !system::is_shutting_down() {
         return Ok(());
     }
-    std::fs::write(flag(), "")?;
+    departure::begin()?;
     for priority in [Priority::Low, Priority::Normal, Priority::High] {
         let deadline = Instant::now() + MAX_SHUTDOWN_TIME;
         let mut next_request = Instant::now();
@@ -65,8 +57,7 @@ pub fn withdraw() -> Result<()> {
             libvirt::signal(&mark.name, &uuid, Signal::CONT);
         }
     }
-    // A soft reboot keeps `/run`.
-    let _ = std::fs::remove_file(flag());
+    departure::forget();
     for volume in volume::roots()?.iter().filter_map(|root| Volume::open(root).ok()) {
         if volume.require_settled().is_ok() && volume.has_policy() {
             volume.store.write_presence(volume.membership.slot, &Presence { time_ms: now_ms(), ..Presence::default() })?;

@@ -75,3 +75,19 @@ fn a_delay_gives_the_higher_priority_a_head_start() -> Result {
         site.await_running(1, "web")
     })
 }
+
+/// With `auto_shutdown_*`, libvirt stops the VMs as soon as logind has announced the shutdown. A script answers in place of logind.
+#[test]
+fn a_vm_that_stops_after_the_announcement_of_a_shutdown_restarts_on_another_host() -> Result {
+    const BUSCTL: &str = "/usr/local/sbin/busctl";
+    Site::run(Layout::default(), |site| {
+        site.define(0, "web", "")?;
+        site.sh(0, "virsh start web")?;
+        site.await_running(0, "web")?;
+        site.sh(0, &format!("printf '#!/bin/sh\\necho b true\\n' >{BUSCTL}; chmod +x {BUSCTL}; virsh destroy web"))?;
+        site.await_running(1, "web")?;
+        // The shutdown has failed.
+        site.sh(0, &format!("rm {BUSCTL}"))?;
+        site.until(0, "luna ha /srv/vms | grep 'hosta: ready'")
+    })
+}

@@ -5,7 +5,7 @@ use crate::marks::Marks;
 use crate::restart::shortened;
 use crate::store::{Lack, Presence, Survey};
 use crate::volume::{self, Volume};
-use crate::{doubts, libvirt, shutdown};
+use crate::{departure, doubts, libvirt};
 use anyhow::Result;
 use luna_client::local_time::now_ms;
 use luna_guests::domains::Activity;
@@ -110,7 +110,7 @@ impl Prober {
                 volumes: probe.volumes.iter().chain([&volume.status.volume.id]).cloned().collect(),
             },
             covered_elsewhere_bytes: elsewhere.values().filter(|mark| mark.priority.is_some()).map(|mark| mark.memory_bytes).sum(),
-            is_shutting_down: shutdown::has_begun(),
+            is_shutting_down: departure::has_begun(),
             lacks: probe.lack.into_iter().chain(mount_lack).collect(),
             troubles: local.troubles(survey).take(MAX_TROUBLES).map(|trouble| shortened(&trouble)).collect(),
         })
