@@ -36,6 +36,8 @@ pub struct Mount {
     pub options: String,
     /// This mount point or the whole file system is read-only.
     pub is_read_only: bool,
+    /// Another user than root has mounted this FUSE file system.
+    pub is_unprivileged: bool,
     /// The peer group to which mounts and unmounts below this one propagate.
     pub peer_group: Option<u64>,
     /// The other peer groups from which they propagate here.
@@ -274,6 +276,11 @@ pub fn parse(table: &[u8]) -> Vec<Mount> {
             root: path(line.root),
             options: text(line.options),
             is_read_only: line.options.starts_with(b"ro") || line.super_options.starts_with(b"ro"),
+            is_unprivileged: line
+                .super_options
+                .split(|byte| *byte == b',')
+                .filter_map(|option| option.strip_prefix(b"user_id="))
+                .any(|id| id != b"0"),
             peer_group: group("shared:"),
             masters: ["master:", "propagate_from:"].into_iter().filter_map(group).collect(),
             dir: path(line.mount_point),

@@ -185,9 +185,8 @@ restore_backup() {
 crash_daemon() {
     local qemu='pgrep --full "^/usr/bin/qemu-system-x86_64 -name guest=vm1,"' before
     if ! on "$1" "luna setup $(adapt_command <<<LABEL=vms) $VOLUME --dry-run --json" | grep -q '"kernel_can_resume": true'; then
-        [ -n "${LUNA_ALLOW_SKIP:-}" ] || fail "this kernel cannot resume; boot a later one, or set LUNA_ALLOW_SKIP=1"
-        echo "skipped, because this kernel cannot resume"
-        return
+        echo "resume=auto is off with this kernel, so the mount gets the option resume until the next boot"
+        type_on "$1" "luna restart $VOLUME -o resume"
     fi
     before=$(on "$1" "$qemu")
     note_flushed_writes "$1"

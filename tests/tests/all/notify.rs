@@ -153,6 +153,9 @@ fn a_filling_volume_and_a_failed_backup_each_give_one_message_and_one_all_clear(
     lab.expect_message("Luna vms: Resolved: The volume is nearly full", "OK: vms, 2 hosts")?;
     lab.mount(0)?;
 
+    // The next host takes over from a reporter whose mail does not leave.
+    lab.until(0, "! luna doctor /srv/vms | grep notify:")?;
+    lab.sh(0, "mount --bind /bin/false /usr/sbin/sendmail")?;
     lab.sh(2, "mount -t tmpfs share /mnt/backup; mkdir /srv/vms/web; head -c 1M /dev/urandom >/srv/vms/web/disk.raw")?;
     lab.sh(2, "luna protect /srv/vms --backup /mnt/backup --run; setsid -f luna protect --serve >/run/luna/protect.log 2>&1")?;
     lab.sh(2, "mount -o remount,ro /mnt/backup; head -c 1M /dev/urandom >/srv/vms/web/disk.raw; ! luna protect /srv/vms --now")?;
@@ -202,11 +205,13 @@ fn a_message_waits_until_its_program_works_and_the_doctor_says_why() -> Result {
     lab.expect_exit(0, "luna doctor /srv/vms", 0, "luna-notify is not running")?;
     lab.expect_exit(0, "luna tune /srv/vms notify=/opt/page", 1, "this host has no program /opt/page")?;
 
-    let program = "#!/bin/sh\ntest -e /opt/online || { echo no signal >&2; exit 1; }\n{ echo \"$LUNA_HEALTH $1\"; cat; } >>/opt/pages\n";
+    let program =
+        "#!/bin/sh\ntest -e /opt/online || { echo no signal >&2; exit 1; }\n{ echo \"$LUNA_HEALTH $LUNA_EVENT $1\"; cat; } >>/opt/pages\n";
     fs::write(lab.machines.all[0].path("/opt/page"), program)?;
     lab.sh(0, "chmod +x /opt/page; luna tune /srv/vms notify=/opt/page")?;
     lab.start_service(0)?;
     lab.until(0, "! luna doctor /srv/vms | grep notify:")?;
+    lab.until(0, "grep vms /var/lib/luna/monitoring/*.notify")?;
     lab.sh(0, "luna umount /srv/vms")?;
     lab.until(0, "grep 'cannot send a message.*no signal' /run/luna/notify.log")?;
     lab.mount(0)?;
@@ -214,8 +219,15 @@ fn a_message_waits_until_its_program_works_and_the_doctor_says_why() -> Result {
     lab.sh(0, "pkill -f '^luna notify'; touch /opt/online")?;
     lab.start_service(0)?;
     lab.until(0, "grep Resolved /opt/pages && ! luna doctor /srv/vms | grep notify:")?;
-    let subjects = lab.sh(0, "luna notify --test >/dev/null; grep ' Luna .* on hosta: ' /opt/pages | cut -d ' ' -f 1,6")?;
-    ensure!(subjects == "STOPPED A\nOK Resolved:\nOK This\n", "{}", lab.sh(0, "cat /opt/pages")?);
+    let subjects = lab.sh(0, "luna notify --test >/dev/null; sed -n 's/ Luna vms on hosta: .*//p' /opt/pages")?;
+    ensure!(subjects == "STOPPED problem\nOK resolved\nOK test\n", "{}", lab.sh(0, "cat /opt/pages")?);
+
+    // The advice for a volume that is not needed any more ends the problem, and the watch.
+    lab.sh(0, ": >/opt/pages; luna umount /srv/vms")?;
+    lab.until(0, "grep 'not mounted' /opt/pages")?;
+    lab.sh(0, ": >/etc/fstab")?;
+    lab.until(0, "grep 'no longer watches' /opt/pages && ! ls /var/lib/luna/monitoring/*.notify")?;
+    lab.mount(0)?;
     lab.finish()
 }
 

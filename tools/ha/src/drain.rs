@@ -42,7 +42,10 @@ fn migrate(volume: &Volume, survey: &Survey, uuid: &str, source: &str, destinati
     let [source, destination] = [source, destination].map(uri);
     let mut arguments = vec!["--connect", &source, "migrate", "--live", "--persistent", "--undefinesource", "--auto-converge"];
     if let Ok(domain) = volume.keeper().and_then(|keeper| keeper.stored(uuid)) {
-        Host::default().refresh_pools_of(&destination, &domain.traits().pool_volumes)?;
+        // The running VM may have ejected such a medium.
+        if let Err(error) = Host::default().refresh_pools_of(&destination, &domain.traits().pool_volumes) {
+            progress::warn(one_line(&error));
+        }
         arguments.extend(is_unsafe_flag_harmless(&domain).then_some("--unsafe"));
     }
     arguments.extend([uuid, &destination]);

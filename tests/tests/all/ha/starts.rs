@@ -36,6 +36,17 @@ fn the_reserve_counts_only_hosts_that_can_start_the_vm() -> Result {
             site.sh(0, &format!("virsh detach-interface web {kind} --config"))?;
         }
 
+        site.sh(
+            0,
+            "echo \"<serial type='pipe'><source path='/tmp/console'/></serial>\" >pipe.xml; virsh attach-device web pipe.xml --config",
+        )?;
+        expect_shortfall(site, "hostb lacks /tmp/console")?;
+        site.sh(
+            1,
+            "printf '#!/bin/sh\\nmkfifo /tmp/console || true\\n' >/etc/libvirt/hooks/qemu.d/own; chmod +x /etc/libvirt/hooks/qemu.d/own",
+        )?;
+        site.until(0, "! luna ha /srv/vms | grep 'hostb lacks'")?;
+
         // An edit for the next boot is no image that the VM has left.
         site.sh(0, "cp /srv/vms/web.raw /srv/vms/next.raw; sed s/web.raw/next.raw/ /srv/vms/web.def >next.xml; virsh define next.xml")?;
         site.until(0, "grep -q next.raw /srv/vms/.luna-protect/guests/*/definition.* && luna ha /srv/vms")?;
@@ -123,12 +134,19 @@ fn without_ha_a_protected_vm_starts_from_nothing_outdated() -> Result {
 #[test]
 fn a_disk_in_a_storage_pool_needs_neither_a_refresh_nor_an_active_pool() -> Result {
     const DEFINE_POOL: &str = "virsh pool-define-as vms dir --target /srv/vms; virsh pool-start vms; virsh pool-autostart vms";
+    const OPTIONAL_MEDIUM: &str =
+        "<disk type='volume' device='cdrom'><source pool='iso' volume='a.iso' startupPolicy='optional'/><target dev='hdc'/></disk>";
     Site::run(Layout::default(), |site| {
         site.sh(1, DEFINE_POOL)?;
         site.define(0, "web", "")?;
         site.sh(0, DEFINE_POOL)?;
         let by_pool = "s|disk type='file'|disk type='volume'|; s|source file=.*|source pool='vms' volume='web.raw'/>|";
-        site.sh(0, &format!("sed \"{by_pool}\" /srv/vms/web.def >pooled.xml; virsh define pooled.xml; virsh start web"))?;
+        site.sh(
+            0,
+            &format!(
+                "sed \"{by_pool}; s|</devices>|{OPTIONAL_MEDIUM}&|\" /srv/vms/web.def >pooled.xml; virsh define pooled.xml; virsh start web"
+            ),
+        )?;
         site.await_running(0, "web")?;
         site.until(0, "luna ha /srv/vms")?;
         site.sh(0, "luna ha /srv/vms --drain hosta; luna ha /srv/vms --undrain hosta")?;

@@ -1,6 +1,6 @@
 //! `luna notify`: runs or tests [`luna_health::notify`].
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use luna_client::escape::escaped;
 use luna_client::{duration, mounts};
@@ -42,13 +42,17 @@ pub struct NotifyArgs {
 /// Runs the command.
 pub fn run(args: &NotifyArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can watch the volumes and send their messages");
+    let only = args.dir.as_deref().map(mounts::absolute).transpose()?;
     if args.serve {
-        return notify::serve(args.dir.as_deref().map(mounts::absolute).transpose()?.as_deref(), args.delay);
+        return notify::serve(only.as_deref(), args.delay);
     }
-    let all = mounts::all_members()?;
-    for mount in if args.dir.is_some() || all.is_empty() { vec![mounts::chosen(args.dir.as_deref())?] } else { all } {
-        let recipient = notify::send_test(&mount)?;
-        println!("{}: a test message is on its way to {}; check that it arrives", escaped(&mount.dir), escaped(recipient.to_string()));
+    let dirs = notify::mount_points(only.as_deref())?;
+    if dirs.is_empty() {
+        bail!("{} is not part of a cluster, so nothing is reported about it", escaped(mounts::chosen(only.as_deref())?.dir));
+    }
+    for dir in dirs {
+        let recipient = notify::send_test(&dir)?;
+        println!("{}: a test message is on its way to {}; check that it arrives", escaped(&dir), escaped(recipient.to_string()));
     }
     Ok(())
 }

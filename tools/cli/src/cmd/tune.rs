@@ -165,6 +165,11 @@ pub fn run(args: &TuneArgs) -> Result<()> {
         ensure!(mounts::holding(path)?.is_none(), "{} is on a Luna volume, so it could not report its loss", escaped(path));
         recipient.program()?;
     }
+    if let Some(Recipient::Mail(addresses)) = &changes.notify {
+        for name in addresses.iter().filter(|name| name.contains('.') && !name.contains('@')) {
+            luna_client::progress::warn(format!("mail will go to the local user {name}; a program needs its absolute path"));
+        }
+    }
     // only the daemon can check the level, so that comes first: a refused one must change nothing
     changes.settings.sort_by_key(|(key, _)| *key != "level");
     for (key, value) in changes.settings {

@@ -57,8 +57,12 @@ impl Ha {
         let problem = |kind, why: String| Problem::new(kind, Health::Degraded, escaped(why), action.clone());
         let at_risk = |why: &String| problem(Kind::HaAtRisk, format!("high availability is at risk: {why}"));
         let vms = self.report.vms.iter().filter(|vm| vm.state.needs_attention());
-        let vms = vms.map(|vm| problem(Kind::VmDown, format!("the VM {} should be running: {}", vm.name, vm.text)));
-        let hosts = self.report.hosts.iter().flat_map(|host| host.problems.iter().map(|why| at_risk(&format!("on {}, {why}", host.name))));
+        let vms = vms.map(|vm| problem(Kind::VmDown, format!("the VM {} should be running: {}", vm.name, vm.text)).affecting(&vm.name));
+        let hosts = self
+            .report
+            .hosts
+            .iter()
+            .flat_map(|host| host.problems.iter().map(|why| at_risk(&format!("on {}, {why}", host.name)).affecting(&host.name)));
         let unknown = self.unknown.iter().filter(|_| self.is_unexplained);
         [first_few(vms), first_few(hosts), first_few(unknown.chain(&self.report.shortfalls).map(at_risk))].concat()
     }

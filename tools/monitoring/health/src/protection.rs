@@ -49,7 +49,7 @@ impl Protection {
         let vms = self.report.vms.iter().filter(|vm| vm.state.needs_attention());
         let vms = vms.map(|vm| {
             let why = format!("the VM in {} is not protected: {}", path(&vm.vm), vm.reasons.join("; "));
-            problem(Kind::VmUnprotected, why, if vm.state == State::Removed { self.way_back(vm, dir) } else { see_all() })
+            problem(Kind::VmUnprotected, why, if vm.state == State::Removed { self.way_back(vm, dir) } else { see_all() }).affecting(&vm.vm)
         });
         let jobs = self.report.other_jobs.iter().filter(|report| !report.problems.is_empty()).map(|report| {
             let source = path(&report.job.source);
@@ -59,6 +59,7 @@ impl Protection {
                 why,
                 format!("check the job and its timer; if it has ended for good, run: luna protect {source} --forget"),
             )
+            .affecting(&report.job.source)
         });
         let errors = self
             .report
@@ -95,8 +96,10 @@ impl Protection {
 
 pub(crate) fn first_few(mut problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
     let mut first: Vec<Problem> = problems.by_ref().take(MAX_PROBLEMS_PER_KIND).collect();
-    if let (further @ 1.., Some(last)) = (problems.count(), first.last_mut()) {
-        last.why = format!("{} (and {further} more)", last.why);
+    let further = Vec::from_iter(problems);
+    if let (count @ 1.., Some(last)) = (further.len(), first.last_mut()) {
+        last.why = format!("{} (and {count} more)", last.why);
+        last.affected.extend(further.into_iter().flat_map(|problem| problem.affected));
     }
     first
 }

@@ -40,7 +40,7 @@ impl TryFrom<String> for Recipient {
         let text = text.trim();
         let is_address = |word: &String| {
             let is_special = |letter: char| !letter.is_ascii_graphic() || "<>()[]\\\";:|/".contains(letter);
-            word.split('@').all(|part| !part.is_empty()) && !word.starts_with('-') && !word.contains(is_special)
+            word.split('@').all(|part| !part.is_empty()) && !word.starts_with('-') && word != "off" && !word.contains(is_special)
         };
         let addresses = Vec::from_iter(text.split(',').map(|address| address.trim().to_owned()));
         match text {
@@ -155,7 +155,7 @@ mod tests {
         for (text, expected) in [(" a@example.org, root ", "a@example.org,root"), ("OFF", "off"), ("/opt/page me", "/opt/page me")] {
             assert_eq!(parsed(text).as_deref(), Some(expected));
         }
-        for text in ["", "-oQ/tmp", "a,-t", "a@", "a b", "a\nBcc: b", "|reboot", "./page", "a,/etc/passwd", "/a\nb"] {
+        for text in ["", "-oQ/tmp", "a,-t", "a,off", "a@", "a b", "a\nBcc: b", "|reboot", "./page", "a,/etc/passwd", "/a\nb"] {
             assert_eq!(parsed(text), None, "{text}");
         }
     }

@@ -59,12 +59,19 @@ pub struct Problem {
     /// The host, LUN or image that tells it from other problems of its kind. Empty where those are listed together.
     #[serde(skip)]
     pub subject: String,
+    /// The VMs, jobs or sets that it stands for, where many can have one cause. That includes those that `why` only counts.
+    #[serde(skip)]
+    pub affected: Vec<String>,
 }
 
 impl Problem {
     /// A problem without a subject.
     pub fn new(kind: Kind, health: Health, why: String, action: String) -> Self {
-        Self { kind, health, why, action, subject: String::new() }
+        Self { kind, health, why, action, subject: String::new(), affected: Vec::new() }
+    }
+
+    pub(crate) fn affecting(self, name: &str) -> Self {
+        Self { affected: vec![name.to_owned()], ..self }
     }
 
     fn about(self, subject: &str) -> Self {
@@ -316,6 +323,10 @@ fn late_heartbeats(r: &Status) -> Vec<Problem> {
     let Some(lease) = r.lease.as_ref().filter(|l| r.state == HostState::Member && l.margin_ms * 10 < l.length_ms as i64 * 3) else {
         return Vec::new();
     };
+    // A lease that has just been made longer is short of its new length until the next heartbeat.
+    if r.slot.and_then(|slot| r.member(slot)?.beat_age_ms).is_some_and(|age_ms| age_ms < 2 * lease.beat_ms) {
+        return Vec::new();
+    }
     let (lun, _) = silent_lun(r);
     let seconds = lease.margin_ms as f64 / 1000.0;
     let why = format!("{lun} has not responded for several seconds; I/O on this host will be paused in {seconds:.0} s");

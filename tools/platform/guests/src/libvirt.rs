@@ -96,7 +96,8 @@ fn activity(status: Node<'_, '_>) -> Activity {
 }
 
 fn pool_volume(source: Node<'_, '_>) -> Option<PoolVolume> {
-    Some(PoolVolume { pool: source.attribute("pool")?.to_owned(), name: source.attribute("volume")?.to_owned() })
+    let is_optional = source.attribute("startupPolicy") == Some("optional");
+    Some(PoolVolume { pool: source.attribute("pool")?.to_owned(), name: source.attribute("volume")?.to_owned(), is_optional })
 }
 
 fn parse_traits(host: &Host, domain: Node<'_, '_>) -> Traits {

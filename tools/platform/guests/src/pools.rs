@@ -48,9 +48,12 @@ impl Host {
 
     /// Makes the libvirt at `uri` list these volumes.
     pub fn refresh_pools_of<'a>(&self, uri: &str, volumes: impl IntoIterator<Item = &'a PoolVolume>) -> Result<()> {
-        for PoolVolume { pool, name } in volumes {
+        for PoolVolume { pool, name, is_optional } in volumes {
             if self.virsh(&["--connect", uri, "vol-path", "--pool", pool, "--vol", name], REFRESH_TIMEOUT).is_err() {
-                self.refresh_pool(uri, pool)?;
+                let refreshed = self.refresh_pool(uri, pool);
+                if !is_optional {
+                    refreshed?;
+                }
             }
         }
         Ok(())

@@ -26,6 +26,10 @@ fn created(path: Option<&str>) -> Option<Requirement> {
     (!OWN_DIRECTORIES.iter().any(|own| directory.starts_with(own))).then(|| Requirement::Path(directory.into()))
 }
 
+fn listening(path: Option<&str>) -> Option<Requirement> {
+    Some(Requirement::Socket(path?.into()))
+}
+
 fn named(kind: fn(String) -> Requirement, name: Option<&str>) -> Option<Requirement> {
     name.map(|name| kind(name.to_owned()))
 }
@@ -35,7 +39,7 @@ fn socket(source: Node<'_, '_>) -> Option<Requirement> {
     match source.attribute("mode") {
         Some("bind" | "server") => created(path),
         _ if child(source, "reconnect").is_some_and(|reconnect| reconnect.attribute("enabled") == Some("yes")) => None,
-        _ => existing(path),
+        _ => listening(path),
     }
 }
 
@@ -56,7 +60,7 @@ fn network_source(source: Node<'_, '_>, interface: Node<'_, '_>) -> Option<Requi
         "bridge" => named(Requirement::Interface, source.attribute("bridge")),
         "vdpa" => existing(source.attribute("dev")),
         "direct" | "user" => named(Requirement::Interface, source.attribute("dev")),
-        "vhostuser" => socket(source).or_else(|| named(Requirement::Interface, source.attribute("dev"))),
+        "vhostuser" => socket(source).or_else(|| named(Requirement::Tap, source.attribute("dev"))),
         _ => None,
     }
 }
@@ -68,7 +72,7 @@ fn storage_source(host: &Host, source: Node<'_, '_>) -> Vec<Option<Requirement>>
 }
 
 fn of_element(host: &Host, node: Node<'_, '_>, parent: Node<'_, '_>) -> Vec<Option<Requirement>> {
-    let paths = |attributes: &[&str]| attributes.iter().map(|name| existing(node.attribute(*name))).collect();
+    let paths = |attributes: &[&str]| Vec::from_iter(attributes.iter().map(|name| existing(node.attribute(*name))));
     match (parent.tag_name().name(), node.tag_name().name()) {
         ("os", "loader" | "kernel" | "initrd" | "shim" | "dtb") | ("acpi", "table") | ("devices", "emulator") => {
             vec![existing(node.text())]
@@ -79,7 +83,7 @@ fn of_element(host: &Host, node: Node<'_, '_>, parent: Node<'_, '_>) -> Vec<Opti
         ("pstore", "path") => vec![created(node.text())],
         ("disk" | "backingStore" | "dataStore", "source") => storage_source(host, node),
         ("reservations", "source") => vec![socket(node)],
-        ("filesystem", "source") => paths(&["dir", "file", "dev", "socket"]),
+        ("filesystem", "source") => [paths(&["dir", "file", "dev"]), vec![listening(node.attribute("socket"))]].concat(),
         ("input", "source") => paths(&["dev", "evdev"]),
         ("interface", "source") => vec![network_source(node, parent)],
         ("serial" | "parallel" | "console" | "channel" | "redirdev" | "smartcard" | "backend", "source") => {
@@ -98,7 +102,7 @@ fn of_element(host: &Host, node: Node<'_, '_>, parent: Node<'_, '_>) -> Vec<Opti
         ("interface", "backend") => {
             vec![existing(node.attribute("tap")), existing(node.attribute("vhost")), created(node.attribute("logFile"))]
         }
-        ("interface", "target") if node.attribute("managed") == Some("no") => vec![named(Requirement::Interface, node.attribute("dev"))],
+        ("interface", "target") if node.attribute("managed") == Some("no") => vec![named(Requirement::Tap, node.attribute("dev"))],
         ("interface", "filterref") => vec![named(Requirement::NetworkFilter, node.attribute("filter"))],
         ("auth" | "encryption", "secret") => vec![named(Requirement::Secret, node.attribute("uuid").or(node.attribute("usage")))],
         ("backend", "encryption") => vec![named(Requirement::Secret, node.attribute("secret"))],
@@ -150,14 +154,14 @@ mod tests {
             ("<serial type='pipe'><source path='/p'/></serial>", "Pipe(/p)"),
             ("<console type='pty'><source path='/dev/pts/3'/></console>", ""),
             ("<channel type='unix'><source mode='bind' path='/run/libvirt/qemu/channel/1-a/agent'/></channel>", ""),
-            ("<channel type='unix'><source mode='connect' path='/s'/></channel>", "Path(/s)"),
+            ("<channel type='unix'><source mode='connect' path='/s'/></channel>", "Socket(/s)"),
             ("<channel type='unix'><source mode='connect' path='/s'><reconnect enabled='yes'/></source></channel>", ""),
             (
                 "<interface type='network'><source network='n' bridge='b'/><filterref filter='f'/></interface>",
                 "Network(n) NetworkFilter(f)",
             ),
             ("<interface type='bridge'><source bridge='b'/><target dev='vnet0'/><rom file='/rom'/></interface>", "Interface(b) Path(/rom)"),
-            ("<interface type='ethernet'><target dev='tap0' managed='no'/><script path='up'/></interface>", "Interface(tap0)"),
+            ("<interface type='ethernet'><target dev='tap0' managed='no'/><script path='up'/></interface>", "Tap(tap0)"),
             ("<interface type='vhostuser'><source type='unix' path='/ovs/a' mode='server'/></interface>", "Path(/ovs)"),
             ("<rng><backend model='random'>/dev/hwrng</backend></rng>", "Path(/dev/hwrng)"),
             ("<tpm><backend type='emulator'><source type='dir' path='/t'/><encryption secret='3-4'/></backend></tpm>", "Secret(3-4)"),

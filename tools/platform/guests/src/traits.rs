@@ -5,8 +5,12 @@ use std::path::PathBuf;
 /// Something without which a domain does not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Requirement {
-    /// A file, directory, socket or device.
+    /// A file, directory or device.
     Path(PathBuf),
+    /// A socket on which another program listens.
+    Socket(PathBuf),
+    /// An interface of this domain alone, which libvirt does not create.
+    Tap(String),
     /// A FIFO, or a pair with the further extensions `in` and `out`.
     Pipe(PathBuf),
     /// A bridge or another network interface.
@@ -24,6 +28,8 @@ pub(crate) enum Requirement {
 pub struct PoolVolume {
     pub(crate) pool: String,
     pub(crate) name: String,
+    /// The domain also starts without it.
+    pub(crate) is_optional: bool,
 }
 
 /// What libvirt has last noted about a domain.

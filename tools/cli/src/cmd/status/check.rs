@@ -32,7 +32,9 @@ fn assess(target: Option<&Path>) -> Result<Vec<Assessment>> {
 
 fn describe(volume: &Assessment) -> String {
     let mut problems = volume.problems.iter().filter(|problem| problem.health != Health::Ok);
-    let Some(worst) = problems.next() else { return volume.summary() };
+    let Some(worst) = problems.next() else {
+        return volume.summary() + &volume.problems.first().map_or_default(|note| format!(" (note: {})", escaped(&note.why)));
+    };
     let more = match problems.count() {
         0 => String::new(),
         further => format!(" (and {further} more)"),

@@ -177,7 +177,7 @@ pub(super) const MAY_RESUME: Explanation = Explanation {
 };
 
 pub(super) const MISSING: Explanation = Explanation {
-    title: "A recovered host has not returned",
+    title: "A host has failed, and has not returned",
     cause: "A host has failed and was recovered, and has not mounted the volume since. `luna events` shows when and why it was evicted. \
         The volume is healthy.",
     impact: "Its VMs have lost their disks, as in a power failure. Their images can be used on any host.",

@@ -1,5 +1,6 @@
 //! Hands a message to `sendmail` or to the administrator's program.
 
+use super::ledger::Occasion;
 use crate::settings::Recipient;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{Read, Seek, Write};
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,6 +25,7 @@ pub(super) struct Message {
     pub body: String,
     /// The first word of `luna status`.
     pub health: String,
+    pub occasion: Occasion,
 }
 
 impl Recipient {
@@ -33,6 +35,10 @@ impl Recipient {
         match self {
             Self::Off => Ok(None),
             Self::Program(path) if is_executable(path) => Ok(Some(path.clone())),
+            Self::Program(path) if path.is_file() => bail!("{} is not executable", escaped(path)),
+            Self::Program(path) if path.to_string_lossy().contains(' ') => {
+                bail!("this host has no program '{}'; one that needs arguments must be called from a script", escaped(path))
+            }
             Self::Program(path) => bail!("this host has no program {}", escaped(path)),
             Self::Mail(_) => {
                 let search_path = std::env::var_os("PATH").unwrap_or_default();
@@ -58,12 +64,13 @@ impl Message {
             command.args(["-i", "--"]).args(addresses);
         } else {
             input.write_all(self.body.as_bytes())?;
-            command.arg(&self.subject).env("LUNA_HEALTH", &self.health);
+            command.arg(&self.subject).env("LUNA_HEALTH", &self.health).env("LUNA_EVENT", self.occasion.name());
         }
         input.rewind()?;
         let name = escaped(&program);
-        let child = command.stdin(input).stdout(Stdio::null()).stderr(errors.try_clone()?).spawn();
-        let Outcome::Exited(status) = limited::wait(child.with_context(|| format!("cannot run {name}"))?, TIMEOUT)? else {
+        let child = command.stdin(input).stdout(errors.try_clone()?).stderr(errors.try_clone()?).spawn();
+        let child = child.with_context(|| format!("cannot run {name}; check its first line, which must not end in a carriage return"))?;
+        let Outcome::Exited(status) = limited::wait(child, TIMEOUT)? else {
             bail!("{name} has not finished within {} s", TIMEOUT.as_secs());
         };
         let mut cause = Vec::new();

@@ -8,6 +8,7 @@
 mod delivery;
 mod ledger;
 mod roster;
+mod wording;
 
 use crate::assessment::Assessment;
 use crate::replication::query::Readings;
@@ -16,23 +17,27 @@ use crate::settings::{LOCAL_DIRECTORY, Monitoring, Recipient, read_local, write_
 use crate::verdict::{Kind, Problem};
 use anyhow::{Context, Result, ensure};
 use delivery::Message;
-use ledger::{Ledger, Look, News, Scope, Timers, View, scope};
+use ledger::{Ledger, Look, News, Occasion, Scope, Timers, View, scope};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::fstab::FstabEntry;
 use luna_client::jobs::{JobStore, short_hash};
-use luna_client::local_time::{from_unix_ms, now_ms};
+use luna_client::local_time::now_ms;
 use luna_client::looking::why_blocked;
 use luna_client::mounts::{self, Mount};
 use luna_client::snapshots::names::dir_of;
 use luna_client::{daemon, paste, progress};
 use luna_control::Status;
 use luna_control::state::HostState;
-use roster::Roster;
+use roster::{Outbox, Roster};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
+use std::ops::ControlFlow;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use wording::Names;
 
 const LOOKS_PER_DELAY: u32 = 4;
 /// The oldest ones are dropped beyond this. The journal has them.
@@ -44,6 +49,8 @@ const MAX_WAITING_MESSAGES: usize = 20;
 struct State {
     /// The volume that was last mounted there, whose settings name the recipient.
     volume_id: String,
+    /// What its daemon has last called the volume and this host, so that a message about a dead daemon has the same names.
+    names: Option<Names>,
     host: Ledger,
     cluster: Ledger,
     outbox: VecDeque<Message>,
@@ -60,21 +67,23 @@ fn lock_file(dir: &Path) -> PathBuf {
     Path::new("/run/luna/mounts").join(state_file(dir).file_name().unwrap_or_default())
 }
 
-fn compose(dir: &Path, assessment: &Assessment, scope: Scope, news: &News) -> Message {
-    let status = &assessment.status;
-    let host = escaped(status.slot.and_then(|slot| status.member(slot)).map_or_else(luna_lun::host::host_name, |own| own.name.clone()));
-    let place = if scope == Scope::Host { format!(" on {host}") } else { String::new() };
-    let ended = String::from_iter(news.ended.iter().map(|ended| format!("This has ended: {}\n\n", escaped(&ended.why))));
-    let time = from_unix_ms(now_ms()).unwrap_or_default();
-    Message {
-        subject: format!("Luna {}{place}: {}", assessment.volume_name(), news.headline),
-        body: format!("{ended}{}\nThis is what 'luna status {}' said on {host} at {time}.\n", assessment.heading(), paste::path(dir)),
-        health: assessment.health.to_string(),
-    }
-}
-
 fn has_volume(status: &Status) -> bool {
     status.state == HostState::Member && status.reason.is_empty() && !status.is_lun_unreachable()
+}
+
+/// A volume that this host has or should have.
+enum Watched {
+    Mounted(Mount),
+    Absent(FstabEntry),
+}
+
+impl Watched {
+    /// By mount point. Any user can give a FUSE mount the type of Luna.
+    fn all() -> Result<BTreeMap<PathBuf, Self>> {
+        let absent = mounts::absent()?.into_iter().map(|entry| (entry.dir.clone(), Self::Absent(entry)));
+        let mounted = mounts::all_members()?.into_iter().filter(|mount| !mount.is_unprivileged);
+        Ok(absent.chain(mounted.map(|mount| (mount.dir.clone(), Self::Mounted(mount)))).collect())
+    }
 }
 
 #[derive(Default)]
@@ -102,7 +111,8 @@ impl Watcher {
         let store = JobStore { root: mount.dir.clone() };
         let status = status.clone();
         let ledger = self.state.cluster.clone();
-        let exchange = move || (Roster::exchange(&store, &status, ledger), lock).0;
+        let outbox = if self.state.outbox.is_empty() { Outbox::Empty } else { Outbox::Stuck };
+        let exchange = move || (Roster::exchange(&store, &status, ledger, outbox), lock).0;
         if let Ok(Some(result)) = luna_sys::threads::finish_within("luna-notify", TIME_LIMIT, exchange) {
             (self.roster, self.state.cluster) = result;
         }
@@ -143,38 +153,57 @@ impl Watcher {
         let problems = Vec::from_iter(assessment.problems.iter().filter(|problem| self.scope_of(status, problem) == Some(scope)).cloned());
         let has_read_all = why_blocked(status).is_none() && [&protection.unknown, &ha.unknown, &replication.unknown] == [&None; 3];
         let (ledger, timers, is_complete) = match scope {
-            Scope::Host => (&mut self.state.host, &mut self.host_timers, has_volume(status)),
+            Scope::Host => (&mut self.state.host, &mut self.host_timers, has_volume(status) && status.full_luns.is_empty()),
             Scope::Cluster => (&mut self.state.cluster, &mut self.cluster_timers, has_read_all),
         };
         let view = if is_complete { View::Complete } else { View::Partial };
         ledger.advance(timers, &Look { problems: &problems, view, time: Instant::now(), unix_ms: now_ms() }, self.delay)
     }
 
-    fn look(&mut self) -> Result<()> {
-        let mount = mounts::all_members()?.into_iter().find(|mount| mount.dir == self.dir);
-        let assessment = match (&mount, mounts::absent_at(&self.dir)?.first()) {
-            (Some(mount), _) => self.assess(mount),
-            (None, Some(entry)) => Assessment::of_absent(entry),
-            (None, None) => {
-                (self.host_timers, self.cluster_timers) = Default::default();
-                return Ok(());
-            }
-        };
+    fn post(&mut self, message: Message) {
+        for line in [&*message.subject].into_iter().chain(message.body.lines()).filter(|line| !line.is_empty()) {
+            progress::notice(line);
+        }
+        if self.state.outbox.len() == MAX_WAITING_MESSAGES {
+            self.state.outbox.pop_front();
+        }
+        self.state.outbox.push_back(message);
+    }
+
+    fn look_at(&mut self, assessment: &Assessment) {
+        if assessment.status.slot.is_some() {
+            self.state.names = None;
+        }
+        let names = self.state.names.get_or_insert_with(|| Names::of(assessment)).clone();
         for scope in [Scope::Host, Scope::Cluster] {
-            let Some(news) = self.news(&assessment, scope) else { continue };
+            let Some(news) = self.news(assessment, scope) else { continue };
             // The first line of the message must not say OK while a backup is failing.
             let lacks_readings = has_volume(&assessment.status) && !self.roster.is_reporter(&assessment.status);
             let full = lacks_readings.then(|| Assessment::of_mount(&self.dir, assessment.status.clone()));
-            let message = compose(&self.dir, full.as_ref().unwrap_or(&assessment), scope, &news);
-            for line in [&*message.subject].into_iter().chain(message.body.lines()).filter(|line| !line.is_empty()) {
-                progress::notice(line);
-            }
-            if self.state.outbox.len() == MAX_WAITING_MESSAGES {
-                self.state.outbox.pop_front();
-            }
-            self.state.outbox.push_back(message);
+            self.post(names.compose(&self.dir, Some(full.as_ref().unwrap_or(assessment)), scope, &news));
         }
-        Ok(())
+    }
+
+    /// The host has given the volume up, which ends its own problems.
+    fn take_leave(&mut self) {
+        self.cluster_timers = Timers::default();
+        let look = Look { problems: &[], view: View::Complete, time: Instant::now(), unix_ms: now_ms() };
+        if let (Some(news), Some(names)) = (self.state.host.advance(&mut self.host_timers, &look, self.delay), &self.state.names) {
+            self.post(names.compose(&self.dir, None, Scope::Host, &news));
+        }
+    }
+
+    fn look(&mut self) -> Result<ControlFlow<()>> {
+        match Watched::all()?.remove(&self.dir) {
+            Some(Watched::Mounted(mount)) => {
+                let assessment = self.assess(&mount);
+                self.look_at(&assessment);
+            }
+            Some(Watched::Absent(entry)) => self.look_at(&Assessment::of_absent(&entry)),
+            None if self.state.host.is_empty() && self.state.outbox.is_empty() => return Ok(ControlFlow::Break(())),
+            None => self.take_leave(),
+        }
+        Ok(ControlFlow::Continue(()))
     }
 
     fn send_waiting(&mut self) {
@@ -189,11 +218,12 @@ impl Watcher {
         }
     }
 
-    /// A second service waits here until the first one has exited.
+    /// Ends when the mount point is no longer watched. A second service waits here until the first one has exited.
     fn run(dir: PathBuf, delay: Duration) -> Result<()> {
         let lock_file = lock_file(&dir);
-        fs::create_dir_all(dir_of(&lock_file))?;
-        let lock = File::create(&lock_file).with_context(|| format!("cannot create {}", escaped(&lock_file)))?;
+        DirBuilder::new().recursive(true).mode(0o700).create(dir_of(&lock_file))?;
+        let lock = File::options().append(true).create(true).mode(0o600).open(&lock_file);
+        let lock = lock.with_context(|| format!("cannot create {}", escaped(&lock_file)))?;
         lock.lock()?;
         let file = state_file(&dir);
         let mut saved: State = read_local(&file);
@@ -204,45 +234,53 @@ impl Watcher {
                 write_local(&file, state).unwrap_or_else(|error| progress::warn(one_line(&error)));
             }
         };
-        loop {
-            watcher.look()?;
+        while watcher.look()?.is_continue() {
             save(&watcher.state);
             watcher.send_waiting();
             save(&watcher.state);
             std::thread::sleep(delay / LOOKS_PER_DELAY);
         }
+        let _ = fs::remove_file(file);
+        Ok(())
     }
 }
 
-/// Watches one mount point, or all that this host has or should have. Runs until the process is killed.
+/// The mount points that this host has or should have: all of them, or the one that holds `only`.
+pub fn mount_points(only: Option<&Path>) -> Result<Vec<PathBuf>> {
+    let holder = only.map(mounts::holding).transpose()?.flatten().map(|mount| mount.dir);
+    Ok(Watched::all()?.into_keys().filter(|dir| holder.as_deref().or(only).is_none_or(|only| only == dir)).collect())
+}
+
+/// Watches these mount points, also those that appear later. Runs until the process is killed.
 pub fn serve(only: Option<&Path>, delay: Duration) -> Result<()> {
     std::env::set_current_dir("/")?;
-    if let Some(dir) = only {
-        return Watcher::run(mounts::at(dir)?.filter(Mount::is_luna).map_or_else(|| dir.to_owned(), |mount| mount.dir), delay);
-    }
     let mut watchers = BTreeMap::new();
     loop {
-        let mounted = mounts::all_members()?.into_iter().map(|mount| mount.dir);
-        for dir in mounted.chain(mounts::absent()?.into_iter().map(|entry| entry.dir)) {
+        for dir in mount_points(only)? {
             watchers.entry(dir.clone()).or_insert_with(|| std::thread::spawn(move || Watcher::run(dir, delay)));
         }
-        if let Some((dir, watcher)) = watchers.extract_if(.., |_, watcher| watcher.is_finished()).next() {
-            return watcher.join().ok().context("a thread has panicked")?.with_context(|| format!("cannot watch {}", escaped(dir)));
-        }
         std::thread::sleep(delay / LOOKS_PER_DELAY);
+        for (dir, watcher) in watchers.extract_if(.., |_, watcher| watcher.is_finished()) {
+            watcher.join().ok().context("a thread has panicked")?.with_context(|| format!("cannot watch {}", escaped(dir)))?;
+        }
     }
 }
 
-/// Sends the present verdict as the service would. Returns to whom.
-pub fn send_test(mount: &Mount) -> Result<Recipient> {
-    let assessment = Assessment::of_any_mount(mount);
-    let last_volume = read_local::<State>(&state_file(&mount.dir)).volume_id;
-    let volume_id = &assessment.status.volume.id;
-    let recipient = Monitoring::remembered(if volume_id.is_empty() { &last_volume } else { volume_id }).notify;
-    ensure!(recipient != Recipient::Off, "messages go only to the journal; to change that, {}", choose_recipient(&mount.dir));
-    let message = compose(&mount.dir, &assessment, Scope::Host, &News { headline: "This is a test".into(), ended: Vec::new() });
-    message.deliver(&recipient).map_err(|error| anyhow::anyhow!("{}; {}", one_line(&error), repair(&mount.dir, &recipient)))?;
-    if !is_watched(&mount.dir) {
+/// Sends the present verdict about one of the [`mount_points`] as the service would. Returns to whom.
+pub fn send_test(dir: &Path) -> Result<Recipient> {
+    let assessment = match Watched::all()?.remove(dir).with_context(|| format!("{} has been unmounted", escaped(dir)))? {
+        Watched::Mounted(mount) => Assessment::of_any_mount(&mount),
+        Watched::Absent(entry) => Assessment::of_absent(&entry),
+    };
+    let last: State = read_local(&state_file(dir));
+    let has_daemon = !assessment.status.volume.id.is_empty();
+    let recipient = Monitoring::remembered(if has_daemon { &assessment.status.volume.id } else { &last.volume_id }).notify;
+    ensure!(recipient != Recipient::Off, "messages go only to the journal; to change that, {}", choose_recipient(dir));
+    let names = last.names.filter(|_| !has_daemon).unwrap_or_else(|| Names::of(&assessment));
+    let news = News { occasion: Occasion::Test, title: "This is a test".into(), ..News::default() };
+    let message = names.compose(dir, Some(&assessment), Scope::Host, &news);
+    message.deliver(&recipient).map_err(|error| anyhow::anyhow!("{}; {}", one_line(&error), repair(dir, &recipient)))?;
+    if !is_watched(dir) {
         progress::warn(format!("{NOT_RUNNING}; {START_SERVICE}"));
     }
     Ok(recipient)

@@ -26,9 +26,16 @@ const MAX_COPY_AGE: Duration = Duration::from_hours(1);
 /// The order of the fields is that of preference.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Note {
-    lacks_program: bool,
+    cannot_send: bool,
     slot: u16,
     host: String,
+}
+
+/// Whether the messages of this host have left it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outbox {
+    Empty,
+    Stuck,
 }
 
 #[derive(Default)]
@@ -48,8 +55,8 @@ fn read_note(store: &JobStore, member: &Member, max_age: Duration) -> Option<Not
     store.read::<Note>(&file_name(member.slot)).ok()?.filter(|note| note.host == member.name && age <= max_age)
 }
 
-fn renew_note(store: &JobStore, own: &Member, settings: &Monitoring) -> Result<()> {
-    let note = Note { lacks_program: settings.notify.program().is_err(), slot: own.slot, host: own.name.clone() };
+fn renew_note(store: &JobStore, own: &Member, cannot_send: bool) -> Result<()> {
+    let note = Note { cannot_send, slot: own.slot, host: own.name.clone() };
     if read_note(store, own, Duration::MAX).as_ref() != Some(&note) {
         store.write(&file_name(own.slot), &note)?;
     } else if read_note(store, own, RENEWAL_INTERVAL).is_none() {
@@ -62,19 +69,19 @@ fn renew_note(store: &JobStore, own: &Member, settings: &Monitoring) -> Result<(
 impl Roster {
     /// Exchanges the notes, the settings and the ledger with the volume, and blocks while that does. Returns the later of the two ledgers.
     /// A failure to write is no error, because a full volume and a read-only mount must be reported too.
-    pub(super) fn exchange(store: &JobStore, status: &Status, ledger: Ledger) -> (Self, Ledger) {
+    pub(super) fn exchange(store: &JobStore, status: &Status, ledger: Ledger, outbox: Outbox) -> (Self, Ledger) {
         let settings = Monitoring::refresh(store).unwrap_or_else(|_| Monitoring::remembered(&status.volume.id));
         if let Some(own) = status.slot.and_then(|slot| status.member(slot)) {
-            let _ = renew_note(store, own, &settings);
+            let _ = renew_note(store, own, outbox == Outbox::Stuck || settings.notify.program().is_err());
         }
         let mut notes = Vec::from_iter(status.members.iter().filter_map(|member| read_note(store, member, MAX_NOTE_AGE)));
         notes.sort();
         let stored: Ledger = store.read(LEDGER).ok().flatten().unwrap_or_default();
-        let is_own_later = ledger.messages > stored.messages;
-        if is_own_later {
+        // The other hosts would take a message for sent that has not left this one.
+        if ledger.messages > stored.messages && outbox == Outbox::Empty {
             let _ = store.write(LEDGER, &ledger);
         }
-        (Self { notes, read_at: Some(Instant::now()) }, if is_own_later { ledger } else { stored })
+        (Self { notes, read_at: Some(Instant::now()) }, if ledger.messages >= stored.messages { ledger } else { stored })
     }
 
     fn members<'a>(&'a self, status: &'a Status) -> impl Iterator<Item = &'a Member> {
@@ -96,8 +103,9 @@ impl Roster {
         self.preferred(status).any(|member| member.has_lost_lun)
     }
 
-    /// Whether this other host is alive, and thus reports by itself that it has lost the LUN.
+    /// Whether this other host is alive and can send, and thus reports by itself that it has lost the LUN.
     pub(super) fn speaks_for_itself(&self, status: &Status, host: &str) -> bool {
-        self.members(status).any(|member| member.name == host && member.link == Link::Tcp)
+        let can_send = self.notes.iter().any(|note| note.host == host && !note.cannot_send);
+        can_send && self.members(status).any(|member| member.name == host && member.link == Link::Tcp)
     }
 }

@@ -29,8 +29,10 @@ pub fn find(replication: &Replication) -> Vec<Problem> {
     for health in BY_URGENCY {
         let mut affected = replication.sets.iter().filter(|set| set.health() == Some(health));
         problems.extend(affected.by_ref().take(MAX_PROBLEMS_PER_KIND).filter_map(problem));
-        if let (further @ 1.., Some(last)) = (affected.count(), problems.last_mut()) {
-            last.why = format!("{} (and likewise for {further} more)", last.why);
+        let further = Vec::from_iter(affected.map(|set| set.name.clone()));
+        if let (count @ 1.., Some(last)) = (further.len(), problems.last_mut()) {
+            last.why = format!("{} (and likewise for {count} more)", last.why);
+            last.affected.extend(further);
         }
     }
     problems.extend(replication.unknown.iter().filter(|_| replication.has_listing_failed).map(|cause| {
@@ -49,7 +51,7 @@ fn problem(set: &Set) -> Option<Problem> {
     let error = set.short_error();
     let last_error = error.as_ref().map_or_default(|error| format!("; last error: {error}"));
     let age = approximate(set.unprotected_seconds().unwrap_or(0));
-    let degraded = |kind, why, action| Problem::new(kind, Health::Degraded, why, action);
+    let degraded = |kind, why, action| Problem::new(kind, Health::Degraded, why, action).affecting(&set.name);
     Some(match set.health()? {
         SetHealth::Ok => return None,
         SetHealth::Late => {

@@ -2,8 +2,8 @@
 //!
 //! A scan takes time and inode numbers are reused, so the origins may contain a cycle. Each version is therefore visited only once.
 
+use super::query::natural_order;
 use crate::inventory::Inventory;
-use alphanumeric_sort::compare_str;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -43,7 +43,7 @@ impl<'a> Version<'a> {
 fn stacked(inventory: &Inventory, siblings: Vec<u64>, depth: usize) -> Vec<Version<'_>> {
     let mut versions = Vec::from_iter(siblings.into_iter().map(|inode| Version::of(inventory, inode, depth)));
     let rank = |version: &Version<'_>| (version.file.is_none(), version.taken_ms.unwrap_or(i64::MAX));
-    let by_name = |one: &Version<'_>, other: &Version<'_>| compare_str(one.file.unwrap_or_default(), other.file.unwrap_or_default());
+    let by_name = |one: &Version<'_>, other: &Version<'_>| natural_order(one.file.unwrap_or_default(), other.file.unwrap_or_default());
     versions.sort_by(|one, other| rank(one).cmp(&rank(other)).then_with(|| by_name(one, other)));
     versions.reverse();
     versions

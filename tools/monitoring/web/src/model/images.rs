@@ -57,7 +57,7 @@ impl<'a> Row<'a> {
     pub(crate) fn compare(&self, other: &Self, column: Column) -> Ordering {
         let by = |figure: fn(&Self) -> Option<f64>| figure(self).partial_cmp(&figure(other)).unwrap_or(Ordering::Equal);
         match column {
-            Column::Name => alphanumeric_sort::compare_str(&self.image.file, &other.image.file),
+            Column::Name => super::query::natural_order(&self.image.file, &other.image.file),
             Column::Host => (self.hosts.is_empty(), &self.hosts).cmp(&(other.hosts.is_empty(), &other.hosts)),
             Column::Iops => by(|row| Some(row.rate()?.iops.into())),
             Column::Throughput => by(|row| Some(row.rate()?.bytes_per_s.into())),

@@ -42,7 +42,7 @@ impl<'a> Protection<'a> {
         let replication = &seen.protection.value.replication;
         let mut vms = Vec::from_iter(&report.vms);
         for same_state in vms.chunk_by_mut(|one, next| one.state == next.state) {
-            same_state.sort_by(|one, other| alphanumeric_sort::compare_str(&one.vm, &other.vm));
+            same_state.sort_by(|one, other| super::query::natural_order(&one.vm, &other.vm));
         }
         Self {
             tally: Tally::new(seen),

@@ -61,6 +61,11 @@ pub(crate) struct Paged<T> {
     pub items: Vec<T>,
 }
 
+/// Numbers count by their value, and case does not count.
+pub(crate) fn natural_order(one: &str, other: &str) -> std::cmp::Ordering {
+    alphanumeric_sort::compare_str(one.to_lowercase(), other.to_lowercase())
+}
+
 fn folded(text: &str) -> String {
     text.nfkd().filter(|letter| !is_combining_mark(*letter)).flat_map(char::to_lowercase).collect()
 }

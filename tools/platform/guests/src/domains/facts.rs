@@ -26,6 +26,7 @@ use std::time::SystemTime;
 
 const DIRECTORY: &str = "images";
 const SNAPSHOTS: &str = "var/lib/libvirt/qemu/snapshot";
+const HOOKS: &str = "etc/libvirt/hooks";
 const SECRETS: &str = "etc/libvirt/secrets";
 const ACTIVE_NETWORKS: &str = "run/libvirt/network";
 const NETWORK_FILTERS: &str = "etc/libvirt/nwfilter";
@@ -185,10 +186,21 @@ impl Keeper {
         !is_stored && self.host.ask_virsh(&["secret-list", "--ephemeral"]).is_ok_and(|list| !list.contains(name))
     }
 
+    /// The requirements of a domain, without the endpoints that a hook of the administrator may create at each start.
+    fn requirements<'a>(&self, domain: &'a Domain) -> impl Iterator<Item = &'a Requirement> {
+        let hooks = self.host.root.join(HOOKS);
+        let has_other_hooks = move || {
+            hooks.join("qemu").exists() || entries(&hooks.join("qemu.d")).unwrap_or_default().iter().any(|hook| !hook.ends_with("luna"))
+        };
+        let is_endpoint =
+            |requirement: &Requirement| matches!(requirement, Requirement::Socket(_) | Requirement::Pipe(_) | Requirement::Tap(_));
+        domain.traits().requirements.iter().filter(move |requirement| !(is_endpoint(requirement) && has_other_hooks()))
+    }
+
     /// A file, storage pool or secret of the definition that this host lacks. It does not look for the files that are known to exist.
     pub fn missing_file(&self, domain: &Domain, is_known: impl Fn(&Path) -> bool) -> Option<String> {
-        domain.traits().requirements.iter().find_map(|requirement| match requirement {
-            Requirement::Path(path) if !is_known(path) && self.is_missing(path) => Some(text(path)),
+        self.requirements(domain).find_map(|requirement| match requirement {
+            Requirement::Path(path) | Requirement::Socket(path) if !is_known(path) && self.is_missing(path) => Some(text(path)),
             Requirement::Pipe(path) if self.is_missing(path) && self.is_missing(&path.with_added_extension("in")) => Some(text(path)),
             Requirement::Pool(name) if pool_definition(&self.host, name).is_none() => Some(format!("the storage pool {name}")),
             Requirement::Secret(name) if self.lacks_secret(name) => Some(format!("the secret {name}")),
@@ -202,8 +214,8 @@ impl Keeper {
         let table = fs::read_to_string("/proc/thread-self/net/dev").ok()?;
         let has_interface = |name: &str| table.lines().filter_map(|line| line.split_once(':')).any(|(own, _)| own.trim() == name);
         let has_file = |directory: &str, name: &str| self.host.root.join(format!("{directory}/{name}.xml")).exists();
-        domain.traits().requirements.iter().find_map(|requirement| match requirement {
-            Requirement::Interface(name) if !has_interface(name) => Some(name.clone()),
+        self.requirements(domain).find_map(|requirement| match requirement {
+            Requirement::Interface(name) | Requirement::Tap(name) if !has_interface(name) => Some(name.clone()),
             Requirement::Network(name) if !has_file(ACTIVE_NETWORKS, name) => Some(name.clone()),
             Requirement::NetworkFilter(name) if !has_file(NETWORK_FILTERS, name) => Some(format!("filter {name}")),
             _ => None,

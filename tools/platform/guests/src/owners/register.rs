@@ -80,7 +80,9 @@ impl Register {
     }
 
     pub(crate) fn recognize(&self, seen: &Sighting) -> Option<GuestNumber> {
-        self.matches(seen).max().map(|(_, position)| self.entries[position].number)
+        // Only `identify` knows whether the guest with the other ID still exists.
+        let matches = self.matches(seen).filter(|(evidence, _)| *evidence != Evidence::UidUnderOtherId);
+        matches.max().map(|(_, position)| self.entries[position].number)
     }
 
     /// The guest with the same ID and the same disks.
@@ -180,6 +182,14 @@ mod tests {
         let mut register = Register::default();
         let mut identify = |round: &str| register.identify(&Vec::from_iter(round.split('&').map(sighting)), |_| is_defined_elsewhere);
         pattern(&Vec::from_iter(history.split(',').flat_map(&mut identify)))
+    }
+
+    #[test]
+    fn the_backup_of_a_copy_with_the_uid_of_its_original_stays_another_guest() {
+        let mut register = Register::default();
+        let original = register.identify(&[sighting("vm =a ua 1")], |_| false)[0];
+        assert_eq!(register.recognize(&sighting("vm =a ub 3")), Some(original));
+        assert_eq!(register.recognize(&sighting("vm #900 =a ub 2")), None);
     }
 
     #[test]
