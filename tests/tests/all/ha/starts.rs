@@ -19,10 +19,10 @@ fn the_reserve_counts_only_hosts_that_can_start_the_vm() -> Result {
                        <filesystem type='mount' accessmode='mapped'><source dir='/tmp/share'/><target dir='share'/></filesystem>";
         site.define(0, "web", devices)?;
         site.sh(0, "virsh start web")?;
-        expect_shortfall(site, "hostb lacks /tmp/install.iso")?;
-        site.sh(1, "truncate -s 1M /tmp/install.iso")?;
         expect_shortfall(site, "hostb lacks /tmp/share")?;
         site.sh(1, "mkdir -m 777 /tmp/share")?;
+        expect_shortfall(site, "hostb lacks /tmp/install.iso")?;
+        site.sh(1, "truncate -s 1M /tmp/install.iso")?;
         site.until(0, "luna ha /srv/vms")?;
 
         site.sh(1, "sed '/<uuid>/d' /srv/vms/web.def >namesake.xml; virsh define namesake.xml")?;

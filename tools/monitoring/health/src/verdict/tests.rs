@@ -23,6 +23,14 @@ fn lasting_cache_misses_get_advice_but_leave_the_volume_healthy() {
 }
 
 #[test]
+fn a_lease_that_has_just_been_made_longer_is_no_slow_lun() {
+    for (beat_age_ms, health) in [(100, Health::Ok), (22_000, Health::Degraded)] {
+        let members = json!([{ "slot": 0, "name": "a", "state": "member", "link": "self", "beat_age_ms": beat_age_ms }]);
+        assert_eq!(judged(json!({ "members": members, "lease": { "margin_ms": 8000, "length_ms": 30_000, "beat_ms": 400 } })).0, health);
+    }
+}
+
+#[test]
 fn a_pause_is_blamed_on_one_cause() {
     let paused = |silent: &str, lacking_paths: serde_json::Value| {
         let silent_luns = json!([{ "lun": silent, "ms": 40_000 }]);
