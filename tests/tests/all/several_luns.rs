@@ -502,7 +502,8 @@ fn new_data_moves_in_small_parts() -> Result {
 /// A server that cannot say whether it has lost writes is restarted. What was copied there is copied again.
 #[test]
 fn the_new_server_is_restarted_during_a_move() -> Result {
-    let mut c = Cluster::with("restarted", Setup { hosts: 1, ..small() })?;
+    // Without this latency, a fast host finishes the move before the second restart, which then hits the only LUN.
+    let mut c = Cluster::with("restarted", Setup { hosts: 1, delay: "2ms,0ms", ..small() })?;
     let mut new = lun(&c, "new", 2 * GIB, Kind::Nbdkit, "")?;
     fs::write(c.path(0, "data"), vec![7; 600 << 20])?;
     File::open(c.path(0, "data"))?.sync_all()?;
