@@ -21,7 +21,7 @@ pub struct Disk {
     pub used: u64,
     /// Space that becomes free if the file alone is deleted. This and the two totals below are `None` if they could not be counted.
     pub exclusive: Option<u64>,
-    /// The number of snapshots `IMAGE@NAME` beside it.
+    /// The number of snapshots `IMAGE@NAME` beside it, and of those that its backups keep.
     pub snapshots: u64,
     /// The sum of their exclusive space.
     pub snapshots_exclusive: Option<u64>,

@@ -16,6 +16,7 @@ pub use space::{STILL_FREEING, SpaceReader, human_or_unknown};
 
 use crate::concurrent;
 use crate::images::{Entry, Policy};
+use crate::jobs::STORE_DIRECTORY;
 use crate::mounts;
 use crate::snapshots::attribute::UnknownAttribute;
 use crate::snapshots::names::possible_images;
@@ -48,6 +49,7 @@ pub fn all_disks(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy, co
     let (mut files, others) = examine(&mount.dir, policy, entries)?;
     named.extend(others);
     let mut groups = take_snapshots(&mut files);
+    take_backup_bases(&spaces, &mount.dir, &mut files, &mut groups);
     count_exclusive(
         &spaces,
         files.iter_mut().chain(groups.values_mut().filter(|group| counts_each_snapshot || group.len() == 1).flatten()),
@@ -217,6 +219,35 @@ fn take_snapshots(files: &mut Files) -> BTreeMap<PathBuf, Files> {
         groups.entry(image).or_default().extend(files.remove_entry(&path));
     }
     groups
+}
+
+/// Adds the snapshots that backups keep in the job store to the groups of their images. Only their descent tells whose they are.
+fn take_backup_bases(spaces: &SpaceReader, root: &Path, files: &mut Files, groups: &mut BTreeMap<PathBuf, Files>) {
+    let store = root.join(STORE_DIRECTORY);
+    let bases = files.iter().filter(|(path, file)| file.is_snapshot && path.starts_with(&store));
+    let bases = BTreeMap::from_iter(bases.map(|(path, file)| (file.inode, path.clone())));
+    if bases.is_empty() {
+        return;
+    }
+    let bases_of = |(image, disk): (&PathBuf, &Disk)| {
+        let beside = BTreeSet::from_iter(groups.get(image).into_iter().flatten().map(|(_, snapshot)| snapshot.inode));
+        let mut found = Vec::new();
+        let mut inode = disk.inode;
+        // Any other version may be where a clone has branched off.
+        for generation in 0.. {
+            let Ok(Some(origin)) = origin_of(spaces, image, generation, inode) else { break };
+            if !bases.contains_key(&origin) && !beside.contains(&origin) {
+                break;
+            }
+            found.extend(bases.get(&origin).map(|base| (image.clone(), base.clone())));
+            inode = origin;
+        }
+        found
+    };
+    let pairs = concurrent::map(files.iter().filter(|(_, file)| !file.is_snapshot), bases_of);
+    for (image, base) in pairs.into_iter().flatten() {
+        groups.entry(image).or_default().extend(files.remove_entry(&base));
+    }
 }
 
 /// [`reclaimable_bytes`] for a listing. `one_by_one` is the sum of the exclusive space of the snapshots, if that is known.

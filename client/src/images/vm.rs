@@ -94,6 +94,8 @@ pub struct VmFiles {
     pub media: BTreeMap<PathBuf, Usage>,
     /// See [`DescribedDisk::committed`](crate::vms::description::DescribedDisk::committed).
     pub committed: BTreeSet<PathBuf>,
+    /// The labels of its disks that the jobs of other volumes copy.
+    pub on_other_volumes: Vec<String>,
     /// A sentence for each thing that is left out on purpose, or is uncertain.
     pub notes: Vec<String>,
     /// It has a disk on the volume, or a symbolic link that stands for one.

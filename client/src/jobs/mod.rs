@@ -5,7 +5,7 @@
 mod record;
 mod store;
 
-pub use record::{Coverage, Disk, Filling, History, Job, JobKind, Record, Trouble, Writer};
+pub use record::{Coverage, Disk, Filling, History, Job, JobKind, Record, Trouble, Writer, forget_command};
 pub(crate) use store::read_trusted;
 pub use store::{AFTER_BACKUP_SUFFIX, JobStore, POLICIES_LOCK, STORE_DIRECTORY, StoreLock};
 

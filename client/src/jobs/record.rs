@@ -6,6 +6,7 @@ use crate::local_time::is_in_future;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::Path;
 
 /// A job is late after it has missed two runs, or after this much delay.
 const MAX_DELAY_SECONDS: u64 = 12 * 3600;
@@ -198,12 +199,26 @@ impl fmt::Display for Trouble<'_> {
             Self::Late(kind, None) => write!(f, "there is still no {}", kind.product()),
             Self::WrongClock(kind) => write!(f, "the last {} is dated in the future; check the clocks of all hosts", kind.product()),
             Self::Incomplete(missing) => f.write_str(missing),
-            Self::LostHistory(count) => {
-                write!(f, "the repository has lost {count} of its backups; put them back, or confirm the loss with 'luna protect --forget'")
-            }
-            Self::Departed(path) => write!(f, "the disk {path} was deleted or moved away; if on purpose, use 'luna protect --forget'"),
+            Self::LostHistory(count) => write!(f, "the repository has lost {count} of its backups"),
+            Self::Departed(path) => write!(f, "the disk {path} was deleted or moved away"),
         }
     }
+}
+
+impl Trouble<'_> {
+    /// With the command that confirms a loss. `source` is the absolute path of the VM.
+    pub fn with_remedy(&self, source: &Path) -> String {
+        match self {
+            Self::LostHistory(_) => format!("{self}; put them back, or confirm the loss with: {}", forget_command(source)),
+            Self::Departed(_) => format!("{self}; if on purpose, run: {}", forget_command(source)),
+            _ => self.to_string(),
+        }
+    }
+}
+
+/// Confirms the losses of the VM with this absolute path.
+pub fn forget_command(source: &Path) -> String {
+    format!("luna protect {} --forget", crate::paste::path(source))
 }
 
 fn seconds_between(earlier_ms: i64, later_ms: i64) -> u64 {

@@ -192,6 +192,7 @@ impl<'a> Assembly<'a> {
             Some(image) => self.vm.defects.push(Cause::DiskAbsent(named).affecting([image])),
             None if disk.is_protected_elsewhere => {
                 self.vm.notes.push(format!("the disk {label} is on another Luna volume, which copies it at another instant"));
+                self.vm.on_other_volumes.push(label.clone());
             }
             None => self.vm.defects.push(Cause::DiskElsewhere(named).affecting([])),
         }

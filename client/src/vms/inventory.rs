@@ -206,6 +206,20 @@ impl Inventory {
         Ok(inodes)
     }
 
+    /// The files `IMAGE@NAME` beside an image, which need not exist. They need not be snapshots.
+    pub fn named_after(&self, image: &Path) -> Vec<PathBuf> {
+        let Ok(directory) = self.directory(dir_of(image)) else { return Vec::new() };
+        let prefix = [image.as_os_str().as_encoded_bytes(), b"@"].concat();
+        // A listing is sorted by name.
+        let files = &directory.listing.files;
+        let first = files.partition_point(|entry| entry.path.as_os_str().as_encoded_bytes() < &prefix[..]);
+        files[first..]
+            .iter()
+            .map(|entry| entry.path.clone())
+            .take_while(|path| path.as_os_str().as_encoded_bytes().starts_with(&prefix))
+            .collect()
+    }
+
     /// The second half of [`Self::search`].
     pub fn glance_at(&self, sources: BTreeSet<PathBuf>) -> Vms {
         let found = concurrent::map(&sources, |source| self.assemble_if_restored(source, Depth::Glance).map(Assembly::finish));

@@ -44,6 +44,16 @@ pub enum Need {
     PossibleBackingFile(String),
 }
 
+impl std::fmt::Display for Need {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::BackingFile => f.write_str("an overlay builds on it"),
+            Self::Locked => f.write_str("a process has locked it"),
+            Self::PossibleBackingFile(obstacle) => write!(f, "an overlay may build on it: {obstacle}"),
+        }
+    }
+}
+
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Search {

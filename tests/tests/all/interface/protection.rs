@@ -58,6 +58,9 @@ fn protection_is_as_listed() -> Result {
         std::fs::remove_file(host.root.join("etc/libvirt/qemu/web.xml"))?;
         observer.record_keys(command, &[serde_json::from_str(&host.run(&format!("{command} VOLUME web --json"))?.ok(command)?.out)?]);
     }
+    for (command, rest) in [("vm snapshot", "web"), ("vm clone", "web copy"), ("vm delete", "copy --yes")] {
+        observer.record_keys(command, &[serde_json::from_str(&host.run(&format!("{command} VOLUME {rest} --json"))?.ok(command)?.out)?]);
+    }
     lab.finish()?;
     observer.check(Part::Protection)
 }

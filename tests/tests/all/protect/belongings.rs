@@ -98,7 +98,9 @@ fn a_restore_names_the_disks_that_another_volume_has() -> Result {
     scribble(lab.expand("REMOTE/data.raw").as_ref(), 0, 4096, 1)?;
     host.define("web", "", &[disk("vda", "raw", "VOLUME/images/100/disk.raw"), disk("vdb", "raw", "REMOTE/data.raw")])?;
     host.run("protect REMOTE --backup SHARE")?.ok("the other policy")?;
-    host.run("protect VOLUME/images --backup SHARE --run")?.ok("the policy")?;
+    host.protect("VOLUME/images --backup SHARE --run", &["images/100 unprotected"])?;
+    host.run("protect VOLUME/images/100 --exclude --disk vdb")?.ok("the exclusion")?;
+    lab.expect_states(&["100 protected"])?;
     fs::remove_file(image)?;
     let output = host.run("backup restore SHARE VOLUME/images/100")?.ok("the restore")?;
     ensure!(output.err.contains("the disk vdb of guest web is on another Luna volume; recover the VM there too"), "{output:?}");

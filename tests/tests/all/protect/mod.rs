@@ -2,6 +2,7 @@
 
 mod backups;
 mod belongings;
+mod by_name;
 mod contents;
 mod definitions;
 mod deletions;

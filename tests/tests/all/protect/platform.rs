@@ -18,6 +18,7 @@ case "$*" in
 list*--all*) { ls etc/libvirt/qemu; ls live; } | sort -u | sed 's/.xml$//' ;;
 list*) ls live | sed 's/.xml$//' ;;
 define*) cp "$2" "etc/libvirt/qemu/$(sed -n 's|.*<name>\(.*\)</name>.*|\1|p' "$2").xml" ;;
+undefine*) grep -l "$2" etc/libvirt/qemu/*.xml | xargs rm ;;
 capabilities) ;;
 start*) echo "$name" >>started ;;
 dumpxml*) cat "live/$name.xml" ;;

@@ -210,7 +210,7 @@ fn no_overlay_ends_up_on_the_base_of_another_day() -> Result {
     ok(&host, "backup restore SHARE web --as trial")?;
     create_images(&lab, &["images/db/db.raw"])?;
     refused(&host, "backup restore SHARE web --as db", "has other files")?;
-    refused(&host, "backup restore SHARE web --as web --into VOLUME/second", "give --as another one")?;
+    refused(&host, "backup restore SHARE web --as web --into VOLUME/second", "choose another one")?;
     ok(&remote, "replica test REMOTE/replica web --as trial --into REMOTE/trial")?;
     ok(&remote, "replica failover REMOTE/replica web --register")?;
     tool(&text(luna_bin()), &["backup", "mount", "SHARE", "web", "HOST/view"].map(|word| host.expand(word)))?;

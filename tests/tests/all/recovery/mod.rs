@@ -3,6 +3,7 @@
 mod backup_guide;
 mod controls;
 mod encryption;
+mod everyday;
 mod interruptions;
 mod listing;
 mod losses;

@@ -4,9 +4,9 @@
 
 use crate::verdict::{Health, Kind, Problem};
 use luna_client::escape::escaped;
-use luna_client::jobs::JobKind;
+use luna_client::jobs::{JobKind, forget_command};
 use luna_client::paste;
-use luna_protect::report::{Report, State, VmReport};
+use luna_protect::report::{JobReport, Report, State, VmReport};
 use serde::Serialize;
 use std::path::Path;
 
@@ -73,24 +73,32 @@ impl Protection {
         first_few(vms).into_iter().chain(unknown).chain(first_few(errors.chain(jobs))).collect()
     }
 
-    /// How to bring back a VM whose disks are gone. A retained image has the newest data, so that comes first.
+    /// How to bring back a VM whose disks are gone, the newest copy first. That is always a retained image.
     fn way_back(&self, vm: &VmReport, dir: &Path) -> String {
         let path = dir.join(&vm.vm);
         let source = paste::path(&path);
-        let backup = vm.jobs.iter().find(|report| report.job.kind == JobKind::Backup && report.age_seconds.is_some());
         // A restore by this path would also set back the VMs below it.
         let contains_others = self.report.vms.iter().any(|other| other.vm != vm.vm && dir.join(&other.vm).starts_with(&path));
-        let restore = match backup.map(|report| paste::word(&report.job.target)) {
-            None => String::new(),
-            Some(repository) if contains_others => format!(", or for its backup with: luna backup list {repository}"),
-            Some(repository) => {
-                format!(
-                    ", or restore its backup: luna vm restore {repository} {source} --replace; add --register if it is no longer defined"
-                )
+        let mut copies = Vec::from_iter(vm.jobs.iter().filter(|report| report.age_seconds.is_some()));
+        copies.sort_by_key(|report| (report.age_seconds, report.job.kind));
+        let way = |report: &JobReport| {
+            let repository = paste::word(&report.job.target);
+            match report.job.kind {
+                // Only a definition ties snapshots to a VM that has no disks.
+                JobKind::Snapshot if vm.definition.is_some() => {
+                    format!(", or return to its last snapshot: luna vm rollback {} {source}", paste::path(dir))
+                }
+                JobKind::Snapshot => format!(", or look for its snapshots: luna disks {} --snapshots", paste::path(dir)),
+                JobKind::Backup if contains_others => format!(", or look for its backup: luna backup list {repository}"),
+                JobKind::Backup => format!(
+                    ", or restore its backup: luna vm restore {repository} {source} --replace (add --register if it is no longer defined)"
+                ),
+                JobKind::Replication => String::new(),
             }
         };
+        let ways = String::from_iter(copies.into_iter().map(way));
         let undelete = format!("luna undelete {}", paste::path(dir));
-        format!("if that was a mistake, look for its images with '{undelete}'{restore}. Otherwise run: luna protect {source} --forget")
+        format!("if that was a mistake, look for its images with '{undelete}'{ways}. Otherwise run: {}", forget_command(&path))
     }
 }
 
@@ -114,6 +122,18 @@ mod tests {
         let vm = |path, state| json!({ "vm": path, "state": state, "jobs": jobs, "reasons": [], "notes": [] });
         let vms = serde_json::from_value(json!([vm(removed, State::Removed), vm(other, State::Protected)])).expect("two VMs");
         Protection { report: Report { vms, ..Report::default() }, ..Protection::default() }.problems(Path::new("/vms")).remove(0).action
+    }
+
+    #[test]
+    fn the_newest_copy_of_a_deleted_vm_is_offered_first() {
+        for (snapshot_age, first) in [(60, "vm rollback /vms /vms/web"), (9000, "vm restore /backup")] {
+            let job = |kind, age| json!({ "source": "web", "kind": kind, "target": "/backup", "age_seconds": age, "problems": [] });
+            let jobs = [job(JobKind::Backup, 3600), job(JobKind::Snapshot, snapshot_age)];
+            let vm = json!({ "vm": "web", "definition": "web.xml", "state": State::Removed, "jobs": jobs, "reasons": [], "notes": [] });
+            let text = Protection::default().way_back(&serde_json::from_value(vm).expect("a VM"), Path::new("/vms"));
+            assert_eq!(text.find(first), text.find("vm r"), "{text}");
+            assert_eq!(text.matches("luna vm r").count(), 2);
+        }
     }
 
     #[test]

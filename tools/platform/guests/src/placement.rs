@@ -36,7 +36,7 @@ pub(crate) fn disk_directories(volume: &Volume, guest: &Description) -> Vec<Path
 }
 
 /// OpenNebula has the domain `one-5` in the directory `5`.
-fn is_named_after(directory: &Path, guest: &Description) -> bool {
+pub(crate) fn is_named_after(directory: &Path, guest: &Description) -> bool {
     let Some(name) = directory.file_name().and_then(|name| name.to_str()) else { return false };
     guest.name() == name || guest.uuid.as_deref() == Some(name) || guest.name().strip_prefix("one-") == Some(name)
 }

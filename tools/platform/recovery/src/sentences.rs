@@ -223,7 +223,7 @@ impl Refusal {
             }
             (Cause::Running { .. }, _) => format!("stop it first{or_new_vm}"),
             (Cause::WrongHost { .. }, _) => "run the command there, or first bring it here with 'luna vm register'".into(),
-            (Cause::NameTaken { .. }, Kind::NewVm) => "give --as another one".into(),
+            (Cause::NameTaken { .. }, Kind::NewVm) => "choose another one".into(),
             (Cause::NameTaken { holder, .. }, kind) => way_around_name(holder.platform, kind),
             (Cause::FirmwareTaken { .. }, _) => format!("give that guest a file of its own with 'virsh edit'{or_new_vm}"),
             (Cause::UnusualFirmwarePath { .. }, _) => "omit --register, read the restored definition, and run 'luna vm register'".into(),

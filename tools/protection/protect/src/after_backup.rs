@@ -110,9 +110,10 @@ fn require_no_loss(store: &JobStore, repository: &Repository, record: &Record) -
         return Ok(());
     };
     bail!(
-        "it was not started, because the repository has lost backups of {} in whole or in part; copy them back, or confirm the loss with 'luna protect --forget', \
-         after which the command may delete their offsite copies",
-        shown_source(&job.source)
+        "it was not started, because the repository has lost backups of {} in whole or in part; copy them back. To confirm the loss, \
+         after which the command may delete their offsite copies, run: {}",
+        shown_source(&job.source),
+        luna_client::jobs::forget_command(&store.absolute(&job.source))
     )
 }
 

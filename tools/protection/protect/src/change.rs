@@ -11,7 +11,7 @@ use luna_backup::long_term::Counts;
 use luna_backup::repository::Repository;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::jobs::{Disk, JobKind, JobStore, Record};
+use luna_client::jobs::{Disk, Job, JobKind, JobStore, Record};
 use luna_client::progress::Progress;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::vms::selection::listed_source;
@@ -249,7 +249,7 @@ fn pass_on_history(store: &JobStore, old: &Record, policy: &Policy) -> Result<()
     if old.job.kind != JobKind::Backup || backup.after_command.is_none() || backup.repository == old.job.target {
         return Ok(());
     }
-    let job = luna_client::jobs::Job { target: backup.repository.clone(), ..old.job.clone() };
+    let job = Job { target: backup.repository.clone(), ..old.job.clone() };
     store.save(&Record { history: old.history.clone(), ..store.record(&job) })
 }
 
@@ -374,9 +374,14 @@ fn unnoticed_departures(survey: &Survey<'_>, record: &Record) -> Vec<Disk> {
 /// Confirms that the VMs and disks that have left this tree are gone on purpose, and that its jobs outside a policy have ended if they
 /// are late, have failed or have lost their VM. Returns how many jobs that concerns.
 pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> {
+    forget_jobs(store, directory, |_| true, now_ms)
+}
+
+/// Like [`forget`], for the jobs that `is_meant` accepts.
+pub fn forget_jobs(store: &JobStore, directory: &Path, is_meant: impl Fn(&Job) -> bool, now_ms: i64) -> Result<usize> {
     let survey = Survey::of_tree(store, directory)?;
     let mut count = 0;
-    for record in survey.records.values() {
+    for record in survey.records.values().filter(|record| is_meant(&record.job)) {
         let job = &record.job;
         let policy = survey.policies.owner_of(job);
         let confirmable = record.departed.len() + usize::from(!record.history.lost_ms.is_empty());

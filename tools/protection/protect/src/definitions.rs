@@ -6,12 +6,13 @@ use super::exclusions;
 use super::policy::{Policies, Scope};
 use super::survey::Survey;
 use anyhow::{Error, Result, anyhow};
+use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::jobs::{JobKind, JobStore, Record};
 use luna_client::lun_check::require_lun;
 use luna_client::snapshots::names::image_of;
 use luna_client::vms::{Catalog, Description, Inventory};
-use luna_client::{mounts, progress};
+use luna_client::{mounts, paste, progress};
 use luna_guests::recovery::record_snapshot;
 use luna_guests::{Host, Interest, Request};
 use std::cell::{OnceCell, RefCell};
@@ -115,7 +116,7 @@ impl SavingPace {
 }
 
 /// Updates the definition of the VM that a job is about to copy, if it has one.
-pub(crate) fn save_one(store: &JobStore, source: &Path) -> Result<Vec<Error>> {
+pub fn save_one(store: &JobStore, source: &Path) -> Result<Vec<Error>> {
     let Some(description) = Catalog::read(store)?.descriptions().get(source).cloned() else { return Ok(Vec::new()) };
     Ok(Saving::start(store, Vec::new(), Guests::One(description.into())).finish_within(MAX_WAIT_FOR_ONE))
 }
@@ -138,16 +139,28 @@ pub fn record_manual_snapshots(given: &[PathBuf]) -> Result<()> {
         let is_own = |image: &Path| catalog.owner_of(image) == Some(source);
         let own: Vec<PathBuf> =
             located.iter().map(|(_, snapshot)| snapshot.clone()).filter(|path| image_of(path).is_some_and(is_own)).collect();
-        let has_all_disks = |guest: &Description| {
+        if own.is_empty() {
+            continue;
+        }
+        let missing_disk = |guest: &Description| {
             let mut images = guest.images().map(|image| store.root.join(image));
             let is_of_other = |image: &Path| catalog.owner_of(image).is_some_and(|owner| owner != source);
-            images.all(|image| is_of_other(&image) || own.iter().any(|snapshot| image_of(snapshot) == Some(&image)))
+            images.find(|image| !is_of_other(image) && own.iter().all(|snapshot| image_of(snapshot) != Some(image)))
         };
-        if !own.is_empty() && has_all_disks(guest) {
+        let mut missing = missing_disk(guest);
+        if missing.is_none() {
             save_one(store, source)?.into_iter().try_for_each(Err)?;
-            if Catalog::read(store)?.descriptions().get(source).is_some_and(has_all_disks) {
-                record_snapshots(store, source, &own)?;
-            }
+            missing = Catalog::read(store)?.descriptions().get(source).and_then(missing_disk);
+        }
+        match missing {
+            None => record_snapshots(store, source, &own)?,
+            Some(image) => progress::warn(format!(
+                "the VM {} also has {}, so 'luna vm rollback' cannot use this snapshot; to capture all disks, run: luna vm snapshot {} {}",
+                escaped(guest.name()),
+                escaped(image),
+                paste::path(&store.root),
+                paste::word(guest.name())
+            )),
         }
     }
     Ok(())

@@ -9,7 +9,7 @@ use luna_client::disks::{SpaceReader, freed_together};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::{Entry, Kind, MIN_IMAGE_BYTES, Policy, backing_file, is_medium};
-use luna_client::jobs::JobStore;
+use luna_client::jobs::{JobStore, Record};
 use luna_client::snapshots::names::{dir_of, image_of, possible_images};
 use luna_client::snapshots::users;
 use luna_client::vms::selection::{Candidate, Reach, VmSelector};
@@ -51,6 +51,8 @@ pub struct Vm {
     pub state: State,
     /// Its images on this volume, with the backing files that it owns.
     pub disks: Vec<VmDisk>,
+    /// The bytes that deleting it would free: its images, their snapshots, and those that its backups need. `None` if they cannot be counted.
+    pub reclaimable: Option<u64>,
 }
 
 /// One image of a VM.
@@ -112,8 +114,10 @@ impl Overview {
         let index = select(store, &Vec::from_iter(reports.iter().map(candidate)), word)?;
         let index =
             index.with_context(|| format!("there is no VM {}; 'luna vm list {}' lists them", escaped(word), paste::path(directory)))?;
-        let vms = Volume::read(store)?.describe(vec![reports.swap_remove(index)])?;
-        Ok(Self { snapshots: Some(snapshots_of(store, &vms[0])?), vms, ..Self::default() })
+        let volume = Volume::read(store)?;
+        let vms = volume.describe(vec![reports.swap_remove(index)])?;
+        let images = volume.images_with_snapshots(&store.absolute(&vms[0].vm));
+        Ok(Self { snapshots: Some(snapshots_of(store, &images)?), vms, ..Self::default() })
     }
 }
 
@@ -137,11 +141,12 @@ fn select(store: &JobStore, candidates: &[Candidate], word: &Path) -> Result<Opt
     Ok(VmSelector { candidates, reach: Reach::Single }.select(word)?.indexes.first().copied())
 }
 
-fn snapshots_of(store: &JobStore, vm: &Vm) -> Result<Vec<VmSnapshot>> {
+fn snapshots_of(store: &JobStore, images: &BTreeSet<PathBuf>) -> Result<Vec<VmSnapshot>> {
     let mut by_name = BTreeMap::<String, VmSnapshot>::new();
-    for disk in &vm.disks {
-        let prefix = format!("{}@", disk.file);
-        for entry in Policy::Schedule.list(dir_of(&store.absolute(&disk.file)))?.files {
+    for image in images.iter().filter(|image| dir_of(image).is_dir()) {
+        let file = store.relative(image);
+        let prefix = format!("{file}@");
+        for entry in Policy::Schedule.list(dir_of(image))?.files {
             // A schedule may delete a snapshot at any time.
             if let Some(name) = store.relative(&entry.path).strip_prefix(&prefix)
                 && let Ok(Kind::Snapshot) = entry.kind()
@@ -149,7 +154,7 @@ fn snapshots_of(store: &JobStore, vm: &Vm) -> Result<Vec<VmSnapshot>> {
             {
                 let taken_ms = metadata.ctime().saturating_mul(1000).saturating_add(metadata.ctime_nsec() / 1_000_000);
                 let first = || VmSnapshot { name: name.into(), taken_ms, disks: Vec::new() };
-                by_name.entry(name.into()).or_insert_with(first).disks.push(disk.file.clone());
+                by_name.entry(name.into()).or_insert_with(first).disks.push(file.clone());
             }
         }
     }
@@ -201,6 +206,23 @@ impl<'a> Volume<'a> {
         images
     }
 
+    /// [`Self::images`], and those of its definition that have been deleted.
+    fn images_with_snapshots(&self, source: &Path) -> BTreeSet<PathBuf> {
+        let defined = self.description(source).into_iter().flat_map(Description::images).map(|image| self.store.root.join(image));
+        self.images(source).into_iter().chain(defined).collect()
+    }
+
+    /// The files that hold the data of a VM alone, or together with its clones. `records` are those of all jobs.
+    fn own_files(&self, source: &Path, shared: &BTreeSet<PathBuf>, records: &[Record]) -> Vec<PathBuf> {
+        let images = &self.images_with_snapshots(source) - shared;
+        let snapshots = images.iter().flat_map(|image| self.inventory.named_after(image));
+        let relative = self.store.relative(source);
+        let directories =
+            records.iter().filter(|record| record.job.source == relative).map(|record| self.store.working_directory(&record.job));
+        let bases = directories.flat_map(|directory| directory.read_dir().into_iter().flatten().flatten()).map(|entry| entry.path());
+        images.iter().cloned().chain(bases).filter(|path| path.is_file()).chain(snapshots).collect()
+    }
+
     fn describe(&self, mut reports: Vec<VmReport>) -> Result<Vec<Vm>> {
         let writers = self.writers_by_inode()?;
         let definitions = luna_guests::Hosts::read(self.store)?;
@@ -212,6 +234,8 @@ impl<'a> Volume<'a> {
             let file = self.store.relative(path);
             Some(VmDisk { file, size: metadata.len(), used: metadata.blocks() * 512, shared: shared.contains(path), inode: metadata.ino() })
         };
+        let records = self.store.records()?;
+        let spaces = SpaceReader::quick();
         reports.sort_by(|one, other| one.vm.cmp(&other.vm));
         let vms = concurrent::map(reports, |report| {
             let source = self.store.absolute(&report.vm);
@@ -219,7 +243,8 @@ impl<'a> Volume<'a> {
             let names = report.names.into_iter().filter(|name| Some(name) != uuid.as_ref()).collect();
             let disks: Vec<VmDisk> = self.images(&source).iter().filter_map(describe_disk).collect();
             let defined_on = self.description(&source).map_or_default(|guest| definitions.defining(guest));
-            Ok(Vm { defined_on, hosts: self.hosts(&disks, &writers)?, vm: report.vm, names, uuid, state: report.state, disks })
+            let reclaimable = freed_together(&spaces, &self.own_files(&source, &shared, &records), &[], None);
+            Ok(Vm { reclaimable, defined_on, hosts: self.hosts(&disks, &writers)?, vm: report.vm, names, uuid, state: report.state, disks })
         });
         vms.into_iter().collect()
     }

@@ -4,13 +4,13 @@ use super::policy::{Policy, Scope};
 use super::presence::{Presence, Unattended};
 use super::survey::Survey;
 pub use super::verdict::State;
-use super::verdict::{Definition, Facts, JobFacts};
+use super::verdict::{Definition, Facts, Finding, JobFacts};
 use super::{after_backup, leftovers, unclaimed};
 use anyhow::Result;
 use luna_client::failure::one_line;
 use luna_client::images::test_copies::TEST_COPY_MARK;
 use luna_client::images::vm::VmFiles;
-use luna_client::jobs::{Job, JobKind, JobStore, Record};
+use luna_client::jobs::{Job, JobKind, JobStore, Record, forget_command};
 use luna_client::local_time::now_ms;
 use luna_client::snapshots::attribute::volume_of;
 use serde::{Deserialize, Serialize};
@@ -73,8 +73,9 @@ pub struct Report {
     pub notes: Vec<String>,
 }
 
-fn judge_job(record: &Record, now_ms: i64) -> JobReport {
-    let problems = record.troubles(now_ms).iter().map(ToString::to_string).collect();
+fn judge_job(store: &JobStore, record: &Record, now_ms: i64) -> JobReport {
+    let source = store.absolute(&record.job.source);
+    let problems = record.troubles(now_ms).iter().map(|trouble| trouble.with_remedy(&source)).collect();
     JobReport { job: record.job.clone(), age_seconds: record.age_seconds(now_ms), problems }
 }
 
@@ -95,21 +96,30 @@ impl VmReport {
         }
     }
 
-    fn judge(&mut self, files: &VmFiles, facts: &Facts) {
+    fn judge(&mut self, store: &JobStore, files: &VmFiles, facts: &Facts) {
         self.notes.clone_from(&files.notes);
         if self.vm.is_empty() {
             let images = Vec::from_iter(files.disks().filter_map(|disk| disk.path.file_name()?.to_str()));
             self.notes.push(format!("it consists of {}; commands take it as '.'", images.join(", ")));
         }
         for JobFacts { record, .. } in &facts.jobs {
-            self.jobs.push(judge_job(record, facts.now_ms));
+            self.jobs.push(judge_job(store, record, facts.now_ms));
             self.notes.extend(record.newest.iter().flat_map(|newest| newest.notes.iter().cloned()));
         }
         for finding in facts.findings() {
+            let sentence =
+                if let Finding::Job(trouble) = &finding { trouble.with_remedy(&store.absolute(&self.vm)) } else { finding.to_string() };
             match finding.state() {
-                State::Protected => self.notes.push(finding.to_string()),
-                state => self.add_reason(state, finding.to_string()),
+                State::Protected => self.notes.push(sentence),
+                state => self.add_reason(state, sentence),
             }
+        }
+        for label in &files.on_other_volumes {
+            let remedy = "move it to this volume, or exclude it if it need not match the other disks";
+            self.add_reason(
+                State::Unprotected,
+                format!("the disk {label} is on another Luna volume, which copies it at another instant; {remedy}"),
+            );
         }
         self.notes.sort();
         self.notes.dedup();
@@ -212,7 +222,7 @@ impl Report {
                 (Scope::Covered(policy), Ok(files)) => {
                     let unattended_host = unattended.host_of(store, files);
                     let is_served = !report.hosts.is_empty();
-                    vm.judge(files, &Facts { unattended_host, is_served, ..gather(survey, &vm.vm, policy, files, now_ms) });
+                    vm.judge(store, files, &Facts { unattended_host, is_served, ..gather(survey, &vm.vm, policy, files, now_ms) });
                 }
             }
             if !matches!(vm.state, State::Excluded | State::Standby)
@@ -235,13 +245,18 @@ impl Report {
         for (job, record) in survey.records.iter().filter(|(job, _)| !survey.is_regrouped(job)) {
             if survey.is_removed(job) {
                 let vm = removed.entry(&job.source).or_insert_with(|| VmReport::new(job.source.clone(), State::Removed));
+                let description = survey.inventory.catalog.descriptions().get(&store.absolute(&job.source));
+                vm.definition = description.map(|guest| store.relative(&guest.definition));
                 if vm.names.is_empty() {
                     vm.names.extend(record.newest.as_ref().and_then(|newest| newest.claim.clone()));
                 }
-                vm.add_reason(State::Removed, "its disks were deleted or moved away; if on purpose, use 'luna protect --forget'".into());
-                vm.jobs.push(JobReport { problems: Vec::new(), ..judge_job(record, now_ms) });
+                vm.add_reason(
+                    State::Removed,
+                    format!("its disks were deleted or moved away; if on purpose, run: {}", forget_command(&store.absolute(&job.source))),
+                );
+                vm.jobs.push(JobReport { problems: Vec::new(), ..judge_job(store, record, now_ms) });
             } else if policies.owner_of(job).is_none() || !survey.vms.contains_key(&store.absolute(&job.source)) {
-                report.other_jobs.push(judge_job(record, now_ms));
+                report.other_jobs.push(judge_job(store, record, now_ms));
             }
         }
         report.vms.extend(removed.into_values());

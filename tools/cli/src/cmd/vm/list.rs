@@ -19,7 +19,8 @@ use std::path::PathBuf;
   HOST        the host that has the VM's disks open for writing, or in parentheses, those that have defined it
   PROTECTION  its state in 'luna protect', which also gives the reasons
   USED        allocated space, including blocks shared with snapshots and clones
-  FREES       space that would be freed by deleting an unused image and its snapshots
+  FREES       space that would be freed by deleting the VM or the unused image, with its snapshots and what is kept for its
+              next backup; the VMs are sorted by this
 
 Luna knows only the definitions that 'luna protect' or 'luna backup run' has saved. Before you delete an unused image, check that \
 no other guest needs it.
@@ -35,6 +36,12 @@ pub struct ListArgs {
     /// Print JSON
     #[arg(long)]
     json: bool,
+}
+
+impl ListArgs {
+    pub(super) fn of_vm(dir: PathBuf, vm: PathBuf, json: bool) -> Self {
+        Self { dir: Some(dir), vm: Some(vm), json }
+    }
 }
 
 /// Runs the command.
@@ -59,8 +66,11 @@ pub fn run(args: &ListArgs) -> Result<()> {
 }
 
 fn print(overview: &Overview) {
-    let columns = [fitted("VM"), fitted("GUEST"), fitted("HOST"), fitted("PROTECTION"), right("USED", 10), fitted("DISKS")];
-    table::print(columns, overview.vms.iter().map(vm_cells));
+    let columns =
+        [fitted("VM"), fitted("GUEST"), fitted("HOST"), fitted("PROTECTION"), right("USED", 10), right("FREES", 10), fitted("DISKS")];
+    let mut vms = Vec::from_iter(&overview.vms);
+    vms.sort_by_key(|vm| std::cmp::Reverse(vm.reclaimable));
+    table::print(columns, vms.into_iter().map(vm_cells));
     match overview.snapshots.as_deref() {
         None => {}
         Some([]) => println!("\nIt has no snapshots."),
@@ -81,12 +91,20 @@ fn joined<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
     if words.is_empty() { "-".into() } else { words.join(", ") }
 }
 
-fn vm_cells(vm: &Vm) -> [String; 6] {
+fn vm_cells(vm: &Vm) -> [String; 7] {
     let path = escaped(listed_source(&vm.vm));
     let used = human(vm.disks.iter().map(|disk| disk.used).sum());
     let is_stopped = vm.hosts.is_empty() && !vm.defined_on.is_empty();
     let hosts = if is_stopped { format!("({})", joined(&vm.defined_on)) } else { joined(&vm.hosts) };
-    [path, joined(&vm.names), hosts, vm.state.name().into(), used, joined(vm.disks.iter().map(|disk| &disk.file))]
+    [
+        path,
+        joined(&vm.names),
+        hosts,
+        vm.state.name().into(),
+        used,
+        human_or_unknown(vm.reclaimable),
+        joined(vm.disks.iter().map(|disk| &disk.file)),
+    ]
 }
 
 fn snapshot_cells(snapshot: &VmSnapshot) -> [String; 3] {

@@ -1,8 +1,11 @@
 //! `luna vm`: the commands that work on whole VMs.
 
+mod clone;
+mod delete;
 mod list;
 mod register;
 mod rollback;
+mod snapshot;
 mod volume;
 
 use crate::cmd::backup;
@@ -12,6 +15,8 @@ use anyhow::Result;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   luna vm list /srv/vms
+  luna vm snapshot /srv/vms web --name before-upgrade
+  luna vm clone /srv/vms template web1 web2
   luna vm rollback /srv/vms web --at '2 hours ago'
   luna vm restore /mnt/backup web --replace --register
   luna vm register /srv/vms web")]
@@ -23,7 +28,7 @@ pub struct VmArgs {
 impl VmArgs {
     /// See [`crate::looking`].
     pub fn only_looks(&self) -> bool {
-        matches!(self.action, Action::List(_))
+        matches!(self.action, Action::List(_) | Action::Snapshot(snapshot::SnapshotArgs { list: true, .. }))
     }
 }
 
@@ -31,6 +36,12 @@ impl VmArgs {
 enum Action {
     /// List VMs with their hosts, disks and protection, and the images that no VM uses
     List(list::ListArgs),
+    /// Snapshot all disks of a libvirt VM at one instant, with its definition, UEFI variables and TPM state
+    Snapshot(snapshot::SnapshotArgs),
+    /// Create libvirt VMs instantly from a template, a snapshot or a running VM
+    Clone(clone::CloneArgs),
+    /// Undefine a stopped libvirt VM, and delete its images and snapshots
+    Delete(delete::DeleteArgs),
     /// Roll all disks of a VM back to one snapshot, with its definition, UEFI variables and TPM state
     Rollback(rollback::RollbackArgs),
     /// Restore a VM from a backup, or one of its disks, or all VMs of a volume
@@ -52,6 +63,9 @@ Examples:
 pub fn run(args: &VmArgs) -> Result<()> {
     match &args.action {
         Action::List(args) => list::run(args),
+        Action::Snapshot(args) => snapshot::run(args),
+        Action::Clone(args) => clone::run(args),
+        Action::Delete(args) => delete::run(args),
         Action::Rollback(args) => rollback::run(args),
         Action::Restore(args) => backup::restore::run(args),
         Action::Register(args) => register::run(args),

@@ -1,4 +1,4 @@
-//! The VMs among which `luna vm rollback` and `luna vm register` choose.
+//! The VMs among which the commands of `luna vm` choose.
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
@@ -9,7 +9,7 @@ use luna_client::paste;
 use luna_client::vms::selection::{Candidate, Reach, VmSelector};
 use luna_client::vms::{Description, Inventory};
 use luna_guests::Host;
-use luna_guests::recovery::{Site, has_undo_snapshot};
+use luna_guests::recovery::{NamedVm, Site, has_undo_snapshot};
 use luna_lun::Reminder;
 use luna_recovery::{Kind, Overrides, Request};
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ pub(super) struct Volume {
 
 impl Volume {
     pub(super) fn open(given: &Path) -> Result<Self> {
-        ensure!(rustix::process::geteuid().is_root(), "only root can recover a VM");
+        ensure!(rustix::process::geteuid().is_root(), "only root can change a VM");
         let lun = require_lun_of(given, None)?;
         let (store, directory) = JobStore::holding(given)?;
         ensure!(directory.is_dir(), "{} is not a directory; specify the mount point, and then the VM", escaped(given));
@@ -71,6 +71,21 @@ impl Volume {
         let guest = kept.next()?;
         let is_unique = has_name(guest) && kept.all(|other| other.source == guest.source);
         self.sources.get(&self.store.root.join(&guest.source)).filter(|_| is_unique).cloned()
+    }
+
+    /// A domain of this host is found even if its definition has never been saved.
+    pub(super) fn named(&self, word: &Path) -> Result<NamedVm> {
+        let request = Request { kind: Kind::NewVm, registers: true, ..Request::default() };
+        let mut site = Site::new(Some(&self.store.root), &self.store.root, request)?;
+        site.trusts_copy = true;
+        let site = Rc::new(site);
+        if let Some(vm) = NamedVm::of_this_host(&site, word)? {
+            return Ok(vm);
+        }
+        let undefined = || format!("no definition of {} has been saved; run the command on its host, with its name", escaped(word));
+        let advice = "a VM without a policy is known only on its own host";
+        let source = self.select(word).map_err(|error| anyhow::anyhow!("{error:#} ({advice})"))?;
+        NamedVm::described_by(&site, self.inventory.catalog.descriptions().get(&source).with_context(undefined)?)
     }
 
     pub(super) fn site(&self, kind: Kind, overrides: Overrides) -> Result<Rc<Site>> {

@@ -91,7 +91,7 @@ fn problem(set: &Set) -> Option<Problem> {
         }
         SetHealth::DiskDeparted => {
             let why = format!("a disk has left the replication set {dir}: {}", first_of(&set.report()?.concerns.departed));
-            let action = "its last recovery point is kept. If the disk is gone on purpose, run 'luna protect --forget' on the VM's directory at the primary site, or 'luna send' once with --acknowledge";
+            let action = "its last recovery point is kept. If the disk is gone on purpose, run 'luna protect VM --forget' with the VM's path at the primary site, or 'luna send' once with --acknowledge";
             degraded(Kind::ReplicationDiskDeparted, why, action.into())
         }
         SetHealth::WrongClock => {

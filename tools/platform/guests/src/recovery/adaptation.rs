@@ -52,8 +52,9 @@ pub(super) fn adapt(
     let mut definition = adapter.with_disks();
     // A directory that counted as one VM has a number that is none of its guests'.
     let carried = saved.description.as_ref().and_then(|description| copy.owner.number.or(description.owner));
-    let new_uuid = site.new_name.as_ref().map(|_| random_uuid());
-    if let Some(name) = &site.new_name {
+    let new_name = site.newcomer.borrow().clone().map(|newcomer| newcomer.name);
+    let new_uuid = new_name.as_ref().map(|_| random_uuid());
+    if let Some(name) = &new_name {
         definition.identity.name.clone_from(name);
         definition.identity.uuid.clone_from(&new_uuid);
     } else {
@@ -69,13 +70,19 @@ pub(super) fn adapt(
         site.request.kind != Kind::Registration && present.is_some_and(|guest| guest.disks.iter().any(is_lost));
     let planner::Identity { name, uuid, .. } = site.request.identity(&definition, present);
     let present_uuid = if *uuid == definition.identity.uuid { None } else { uuid.as_deref() };
-    let relocation = Relocation { name, new_uuid: new_uuid.as_deref(), present_uuid, target: &|name, path| adapter.target(name, path) };
+    let relocation = Relocation {
+        name,
+        new_uuid: new_uuid.as_deref(),
+        present_uuid,
+        is_clone: site.is_cloning(),
+        target: &|name, path| adapter.target(name, path),
+    };
     let storages = Storages::read(&site.host);
     let (id, edited) = match saved.guest.id {
         GuestId::Libvirt(_) => (GuestId::Libvirt(name.clone()), domain::relocate(&site.host, &saved.guest.configuration, &relocation)?),
         GuestId::Proxmox(_) => {
             let is_valid_new_id = |id: &u32| (100..1_000_000_000).contains(id) && id.to_string() == *name;
-            let id = name.parse().ok().filter(|id| site.new_name.is_none() || is_valid_new_id(id));
+            let id = name.parse().ok().filter(|id| new_name.is_none() || is_valid_new_id(id));
             let id = id.context("a Proxmox VE guest needs a numeric ID of at least 100, such as --as 9100")?;
             let volume_id = |image: &Path| storages.volume_of(image, |path| site.resolve(path));
             (GuestId::Proxmox(id), configuration::relocate(&saved.guest, &relocation, &volume_id))
@@ -202,7 +209,8 @@ impl Adapter<'_> {
                 });
                 suffixes.insert(path, suffix.clone());
             }
-            definition.lacks_firmware |= suffixes.len() == count_before;
+            // A clone is meant to get a new TPM, and a template that has never run has no UEFI variables.
+            definition.lacks_firmware |= suffixes.len() == count_before && !self.site.is_cloning();
         }
         Ok(suffixes)
     }

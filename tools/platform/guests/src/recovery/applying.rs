@@ -289,7 +289,7 @@ impl Recovery {
         let path = &registration.definition;
         let content = &adapted.guest.configuration;
         let needs_copy = match registration.state {
-            _ if matches!(self.site.request.kind, Kind::Rollback | Kind::Registration) => false,
+            _ if matches!(self.site.request.kind, Kind::Rollback | Kind::Registration) || self.site.is_cloning() => false,
             Standing::Unchanged => false,
             Standing::Different => true,
             Standing::Unknown | Standing::Registered => {

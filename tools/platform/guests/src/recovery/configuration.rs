@@ -161,7 +161,11 @@ mod tests {
         let guest = proxmox::parse(GuestId::Proxmox(100), original.as_bytes(), &Storages::default()).expect("a guest");
         let target = |_: &str, path: &Path| Target::Moved(Path::new("/new").join(path));
         let volume_id = |image: &Path| image.ends_with("a.raw").then(|| "vms:900/a.raw".to_owned());
-        let edited = relocate(&guest, &Relocation { name: "900", new_uuid: Some("2-2"), present_uuid: None, target: &target }, &volume_id);
+        let edited = relocate(
+            &guest,
+            &Relocation { name: "900", new_uuid: Some("2-2"), present_uuid: None, is_clone: false, target: &target },
+            &volume_id,
+        );
         let expected =
             "cores: 2\nmeta: ctime=1\nname: web-900\nscsi0: vms:900/a.raw,size=1G\nscsi1: /new/b.qcow2,format=qcow2\nsmbios1: uuid=2-2\n";
         assert_eq!(String::from_utf8_lossy(&edited.text), expected);

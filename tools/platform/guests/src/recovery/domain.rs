@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 const PRIVATE_DEVICES: [&str; 11] =
     ["emulator", "controller", "video", "sound", "audio", "memballoon", "rng", "watchdog", "panic", "hub", "iommu"];
 const CHARACTER_DEVICES: [&str; 4] = ["serial", "console", "channel", "parallel"];
+const SHARED_NETWORKS: [&str; 4] = ["network", "bridge", "direct", "user"];
 const PRIVATE_BACKENDS: [&str; 6] = ["pty", "null", "vc", "spicevmc", "spiceport", "qemu-vdagent"];
 
 /// Where libvirt keeps the UEFI variables if the definition does not say.
@@ -213,6 +214,12 @@ impl Editor<'_> {
                 self.edits.set_attribute(device, "autoport", "yes");
                 device.descendants().for_each(|node| self.edits.replace_attribute(node, "socket", &[]));
             }
+            "interface" if self.relocation.is_clone && SHARED_NETWORKS.contains(&backend) => {
+                // libvirt chooses a MAC address, a tap device and a port of the switch.
+                let is_unique =
+                    |node: &Node<'_, '_>| ["mac", "target", "parameters", "ip", "portForward"].contains(&node.tag_name().name());
+                device.descendants().filter(is_unique).for_each(|node| self.edits.remove(node));
+            }
             "interface" => self.remove_device(device, "a network".into()),
             _ => self.remove_device(device, format!("its <{kind}>")),
         }
@@ -223,6 +230,8 @@ impl Editor<'_> {
 mod tests {
     use super::*;
 
+    const CLONE_UUID: &str = "3";
+
     fn edited(parent: &str, content: &str, new_uuid: Option<&str>) -> Result<String> {
         let target = |_: &str, path: &Path| match path.strip_prefix("/old") {
             Ok(name) => Target::Moved(Path::new("/n&w").join(name)),
@@ -232,7 +241,12 @@ mod tests {
         };
         let xml = format!("<domain><name>a</name><{parent}>{content}</{parent}></domain>");
         let text = String::from_utf8(
-            relocate(&Host::default(), xml.as_bytes(), &Relocation { name: "b", new_uuid, present_uuid: None, target: &target })?.text,
+            relocate(
+                &Host::default(),
+                xml.as_bytes(),
+                &Relocation { name: "b", new_uuid, present_uuid: None, is_clone: new_uuid == Some(CLONE_UUID), target: &target },
+            )?
+            .text,
         )?;
         Document::parse(&text)?;
         Ok(text.replace(&format!("<domain><name>b</name><{parent}>"), "").replace(&format!("</{parent}></domain>"), ""))
@@ -254,6 +268,14 @@ mod tests {
         ] {
             assert_eq!([edited(parent, before, None)?, edited(parent, before, Some("2"))?], [after; 2]);
         }
+        Ok(())
+    }
+
+    #[test]
+    fn a_clone_keeps_its_networks_without_the_addresses_of_its_original() -> Result<()> {
+        let bridge = "<interface type='bridge'><mac address='1'/><source bridge='b'/><target dev='t'/><vlan/></interface>";
+        let devices = format!("{bridge}<interface type='hostdev'><source/></interface>");
+        assert_eq!(edited("devices", &devices, Some(CLONE_UUID))?, "<interface type='bridge'><source bridge='b'/><vlan/></interface>");
         Ok(())
     }
 

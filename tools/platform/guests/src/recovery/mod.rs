@@ -9,10 +9,13 @@
 
 mod adaptation;
 mod applying;
+mod cloning;
 mod configuration;
 mod copy;
+mod deleting;
 pub(crate) mod domain;
 pub(crate) mod installing;
+mod named;
 mod new_vm;
 mod outcome;
 mod planning;
@@ -20,15 +23,21 @@ mod records;
 mod relocation;
 mod rollback;
 mod site;
+mod snapshots;
+mod snapshotting;
 mod stamps;
 mod stored;
 mod stored_state;
 
+pub use cloning::{Cloned, Original};
 pub use copy::{CopiedFile, VmCopy};
+pub use deleting::{Deletion, KeptFile};
+pub use named::NamedVm;
 pub use new_vm::NewVm;
 pub use outcome::{Outcome, Registration, RestoredFile};
 pub use planning::Recovery;
-pub use rollback::{RolledBack, has_undo_snapshot, roll_back};
-pub use site::Site;
+pub use rollback::{RolledBack, roll_back};
+pub use site::{Newcomer, Site};
+pub use snapshots::has_undo_snapshot;
 pub use stamps::Stamps;
 pub use stored::{read_head, record_snapshot, register, register_restored};

@@ -23,6 +23,8 @@ pub(super) struct Relocation<'a> {
     pub(super) new_uuid: Option<&'a str>,
     /// The UUID of a domain that was defined anew since the copy. libvirt would not let it return to the earlier one.
     pub(super) present_uuid: Option<&'a str>,
+    /// The new guest keeps the networks to which several guests can be connected.
+    pub(super) is_clone: bool,
     /// Takes a file as the definition names it, and its path on this host.
     pub(super) target: &'a dyn Fn(&str, &Path) -> Target,
 }

@@ -5,11 +5,12 @@
 
 use super::outcome::{Outcome, RestoredFile};
 use super::site::Site;
+use super::snapshots::{VmSnapshot, all_of, choose, not_found, require_intact};
 use super::stamps::Stamps;
 use super::stored::{Content, StoredCopy, describe, present_state};
-use crate::host::{changed, entries, modified, replace, unix_ms};
+use crate::host::{changed, replace, unix_ms};
 use crate::store::directory::Directory;
-use crate::store::instants::{self, Instant, snapshot_path};
+use crate::store::instants::snapshot_path;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::file_flags::require_unprotected;
@@ -17,18 +18,16 @@ use luna_client::images::lost_writes;
 use luna_client::images::restore_marks::{Mark, RESTORE_MARK};
 use luna_client::images::vm::FileId;
 use luna_client::jobs::{JobStore, short_hash};
-use luna_client::local_time::{DayBound, is_latest, parse_local};
-use luna_client::snapshots::attribute::{SCHEDULE_MARK, is_snapshot, read, volume_of};
+use luna_client::progress;
+use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::changes::is_unchanged;
 use luna_client::snapshots::create::time_as_name;
-use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::new_file::{NewFile, NewKind, make_durable};
 use luna_client::snapshots::rollback::{self, keep_content};
 use luna_client::snapshots::source::Source;
 use luna_client::snapshots::users::require_unused;
 use luna_client::vms::description::Layer;
 use luna_client::vms::{Description, Inventory};
-use luna_client::{paste, progress};
 use luna_recovery::{Action, Presence, Role, Standing};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -59,80 +58,6 @@ impl RolledBack {
     }
 }
 
-/// The snapshots with one name.
-struct VmSnapshot {
-    name: String,
-    /// `None` if only its name selects it.
-    time_ms: Option<i64>,
-    images: Vec<PathBuf>,
-    instant: Option<Instant>,
-}
-
-fn instants_of(store: &JobStore, guest: &Description) -> Result<Vec<Instant>> {
-    let mut recorded = instants::read(&Directory::of(store, guest))?;
-    for instant in &mut recorded {
-        instant.follow_moves(&store.root, guest);
-    }
-    Ok(recorded)
-}
-
-/// Whether a recovery has kept a guest as the snapshot with this name.
-pub fn has_undo_snapshot(store: &JobStore, guest: &Description, name: &str) -> bool {
-    instants::read(&Directory::of(store, guest)).is_ok_and(|all| all.iter().any(|instant| instant.is_undo && instant.name == name))
-}
-
-/// The disks without which a snapshot is incomplete. A platform's own snapshots leave out the unused images in the guest's directory.
-fn required_disks(site: &Site, guest: Option<&Description>, disks: &[PathBuf]) -> Result<Vec<PathBuf>> {
-    let known = guest.map(|guest| site.find(guest)).transpose()?.flatten();
-    let is_used = |disk: &&PathBuf| known.as_ref().is_some_and(|known| known.facts.uses(disk));
-    let used: Vec<PathBuf> = disks.iter().filter(is_used).cloned().collect();
-    Ok(if used.is_empty() { disks.to_vec() } else { used })
-}
-
-/// The recorded instants, and the other names that all `required` disks have. The oldest comes first.
-fn snapshots_of(root: &Path, recorded: Vec<Instant>, disks: &[PathBuf], required: &[PathBuf]) -> Result<Vec<VmSnapshot>> {
-    let mut found = Vec::new();
-    for instant in recorded.into_iter().filter(|instant| instant.lost_snapshots(root).len() < instant.snapshots.len()) {
-        let images = instant.snapshots.keys().map(|image| instant.moves.locate(root, image)).collect();
-        found.push(VmSnapshot {
-            name: instant.name.clone(),
-            time_ms: (!instant.is_undo).then_some(instant.time_ms),
-            images,
-            instant: Some(instant),
-        });
-    }
-    if let Some(first) = required.first() {
-        let prefix = format!("{}@", first.display());
-        for path in entries(dir_of(first))? {
-            let Some(name) = path.to_str().and_then(|path| path.strip_prefix(&prefix)) else { continue };
-            let has_snapshot = |disk: &PathBuf| matches!(is_snapshot(&snapshot_path(disk, name)), Ok(true));
-            if found.iter().all(|known| known.name != name) && required.iter().all(has_snapshot) {
-                let time = read(&path, SCHEDULE_MARK).ok().and_then(|_| parse_local(name.rsplit('.').next()?, DayBound::End));
-                found.push(VmSnapshot {
-                    name: name.to_owned(),
-                    time_ms: time.map(|time| time.as_millisecond()),
-                    images: disks.iter().filter(|disk| has_snapshot(disk)).cloned().collect(),
-                    instant: None,
-                });
-            }
-        }
-    }
-    found.sort_by_key(|snapshot| snapshot.time_ms);
-    Ok(found)
-}
-
-fn choose<'a>(snapshots: &'a [VmSnapshot], at: Option<&str>) -> Option<&'a VmSnapshot> {
-    let is_named = |snapshot: &&VmSnapshot| at == Some(&snapshot.name);
-    let has_time_in_name = |snapshot: &&VmSnapshot| snapshot.time_ms.is_some() && at == snapshot.name.rsplit('.').next();
-    snapshots.iter().find(is_named).or_else(|| snapshots.iter().find(has_time_in_name)).or_else(|| {
-        let limit = match at.filter(|at| !is_latest(at)) {
-            None => i64::MAX,
-            Some(time) => parse_local(time, DayBound::End)?.as_second(),
-        };
-        snapshots.iter().rfind(|snapshot| snapshot.time_ms.is_some_and(|time_ms| time_ms / 1000 <= limit))
-    })
-}
-
 struct Rollback<'a> {
     site: &'a Rc<Site>,
     store: JobStore,
@@ -148,23 +73,14 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
     let _lock = (!is_dry_run).then(|| store.try_lock(&lock_name)?.context("another command is rolling it back")).transpose()?;
     let guest = inventory.catalog.descriptions().get(source);
     let directory = guest.map(|guest| Directory::of(&store, guest));
-    let recorded = guest.map(|guest| instants_of(&store, guest)).transpose()?.unwrap_or_default();
     let disks = inventory.disks(source)?;
-    let snapshots = snapshots_of(&store.root, recorded, &disks, &required_disks(site, guest, &disks)?)?;
+    let snapshots = all_of(site, &store, guest, &disks)?;
     let rollback = Rollback { site, store, inventory, source, directory };
     let mut marks: Vec<PathBuf> = snapshots.iter().flat_map(|snapshot| &snapshot.images).map(|image| rollback.mark_beside(image)).collect();
     marks.sort();
     marks.dedup();
     let begun = marks.iter().find_map(|path| Mark::read(path)).map(|mark| mark.backup);
-    let Some(snapshot) = choose(&snapshots, at.or(begun.as_deref())) else {
-        let which = at.map_or_default(|at| format!(" that is called '{}' or was taken by then", escaped(at)));
-        let list = format!(
-            "luna vm list {} {}",
-            paste::path(&rollback.store.root),
-            paste::word(&format!("./{}", rollback.store.relative(source)))
-        );
-        bail!("it has no snapshot of all its disks{which}; give --at a name that this command shows with all of them: {list}");
-    };
+    let snapshot = choose(&snapshots, at.or(begun.as_deref())).ok_or_else(|| not_found(&rollback.store, source, at))?;
     snapshot.images.iter().try_for_each(|image| lost_writes::require_none(&snapshot_path(image, &snapshot.name)))?;
     let stamps = Stamps::take(snapshot.images.clone());
     let mut copy = rollback.copy_of(snapshot)?;
@@ -234,25 +150,10 @@ impl Rollback<'_> {
         Ok(())
     }
 
-    fn require_intact(&self, instant: &Instant) -> Result<()> {
-        if let Some(lost) = instant.lost_snapshots(&self.store.root).first() {
-            bail!("{} has been deleted or replaced; choose another snapshot with --at", escaped(lost));
-        }
-        for (path, time) in instant.backing_files.iter().map(|(path, time)| (instant.moves.locate(&self.store.root, path), time)) {
-            ensure!(path.exists(), "its backing file {} no longer exists; restore that first", escaped(&path));
-            ensure!(
-                modified(&path) == Some(*time) || self.site.request.overrides.ignores_overlays,
-                "its backing file {} has been modified since the snapshot; if that has the same content again, add --ignore-overlays",
-                escaped(&path)
-            );
-        }
-        Ok(())
-    }
-
     /// The images of the snapshot come first.
     fn copy_of(&self, snapshot: &VmSnapshot) -> Result<StoredCopy> {
         let root = &self.store.root;
-        snapshot.instant.iter().try_for_each(|instant| self.require_intact(instant))?;
+        snapshot.instant.iter().try_for_each(|instant| require_intact(self.site, root, instant))?;
         let mut copy = StoredCopy::default();
         let last_change = || changed(&snapshot_path(snapshot.images.first()?, &snapshot.name)).and_then(unix_ms);
         copy.taken_ms = snapshot.instant.as_ref().map(|instant| instant.time_ms).or(snapshot.time_ms).or_else(last_change);

@@ -54,12 +54,21 @@ struct Census {
     expiry: Instant,
 }
 
+/// A new guest beside its original.
+#[derive(Clone)]
+pub struct Newcomer {
+    /// Its name or ID.
+    pub name: String,
+    /// It is meant to be used, and so keeps its networks, with new MAC addresses. A test of a backup has none.
+    pub is_clone: bool,
+}
+
 /// The destination of a command.
 pub struct Site {
     /// What the command may do.
     pub request: Request,
-    /// The name of the guest that [`Kind::NewVm`] creates.
-    pub new_name: Option<String>,
+    /// The guest that [`Kind::NewVm`] creates next.
+    pub newcomer: RefCell<Option<Newcomer>>,
     /// The copy is what root has saved on this volume, so it may choose where the firmware state goes.
     pub trusts_copy: bool,
     /// Where the own files of all VMs go, if the command recovers several.
@@ -79,7 +88,7 @@ impl Site {
     pub fn new(root: Option<&Path>, directory: &Path, request: Request) -> Result<Self> {
         Ok(Self {
             request,
-            new_name: None,
+            newcomer: RefCell::new(None),
             trusts_copy: false,
             all_files: BTreeSet::new(),
             host: Host::default(),
@@ -90,6 +99,10 @@ impl Site {
             overlays: OnceCell::new(),
             dependents: Dependents::default(),
         })
+    }
+
+    pub(super) fn is_cloning(&self) -> bool {
+        self.newcomer.borrow().as_ref().is_some_and(|newcomer| newcomer.is_clone)
     }
 
     /// Only root can read it.

@@ -104,9 +104,13 @@ pub fn record_snapshot(store: &JobStore, guest: &Description, name: &str, images
 
 /// What the service would save now, if this host has the current definition of a guest. Its saved description may be minutes old.
 pub(super) fn describe(site: &Site, known: &KnownGuest) -> Option<(Description, State)> {
+    describe_anew(site, known, known.description.clone()?)
+}
+
+/// Like [`describe`], with what stays of an earlier description.
+pub(super) fn describe_anew(site: &Site, known: &KnownGuest, saved: Description) -> Option<(Description, State)> {
     let (volume, store) = site.volume.as_ref().zip(site.store())?;
     let guest = known.local.as_ref().filter(|_| known.is_current_here)?;
-    let saved = known.description.clone()?;
     let mut state = State::new();
     if !known.facts.other_hosts.is_empty() {
         state = History::read(Directory::of(&store, &saved)).and_then(|history| stored_state(&store, &history, &saved)).unwrap_or_default();

@@ -106,7 +106,7 @@ impl<'a> Restore<'a> {
         let request = Request { kind, replaces: options.replaces, registers, overrides: options.overrides };
         let root = destination.volume_root();
         let mut site = Site::new(root, &destination.path, request)?;
-        site.new_name.clone_from(&options.new_name);
+        site.newcomer = options.new_name.clone().map(|name| luna_guests::recovery::Newcomer { name, is_clone: false }).into();
         let own_files = choices.iter().flat_map(|choice| choice.backup.files.iter().filter(|file| !choice.is_borrowed(file)));
         site.all_files = own_files.map(|file| destination.path.join(&file.path)).collect();
         let registry = Site::new(root, &destination.path, Request { kind: Kind::Registration, ..request })?.into();

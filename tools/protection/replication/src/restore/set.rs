@@ -94,7 +94,7 @@ impl<'a> Restore<'a> {
         let (existing, missing) = split_at_existing(layout.test_directory().or(root.as_deref()).unwrap_or(&options.dir))?;
         let directory = existing.join(missing);
         let mut site = Site::new(root.as_deref(), &directory, request)?;
-        site.new_name.clone_from(&options.new_name);
+        site.newcomer = options.new_name.clone().map(|name| luna_guests::recovery::Newcomer { name, is_clone: false }).into();
         site.all_files = claimed.iter().map(|path| directory.join(path)).collect();
         Ok(Self { options, layout, site: site.into() })
     }

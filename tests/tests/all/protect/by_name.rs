@@ -1,0 +1,162 @@
+//! `luna vm snapshot`, `clone` and `delete`, and what is said about the space of a VM and about a deleted one.
+
+use super::lab::{Lab, compare, scribble};
+use super::platform::{Platform, create_images, disk};
+use anyhow::{Context, ensure};
+use luna_tests::{Result, tool};
+use serde_json::Value;
+use std::fs::{self, File};
+
+const MIB: u64 = 1 << 20;
+
+fn refuses(host: &Platform<'_>, line: &str, words: &str) -> Result {
+    let output = host.run(line)?;
+    ensure!(output.code == 1 && output.err.contains(words), "{line}: expected '{words}': {output:?}");
+    Ok(())
+}
+
+fn ok(host: &Platform<'_>, line: &str) -> Result<String> {
+    Ok(host.run(line)?.ok(line)?.out)
+}
+
+fn visible_files(lab: &Lab) -> Result<String> {
+    let images = lab.expand("VOLUME/images");
+    let mut files = Vec::from_iter(tool("find", &[&images, "-mindepth", "1", "-printf", "%P\n"])?.lines().map(String::from));
+    files.sort();
+    Ok(files.join(" "))
+}
+
+fn define_web(lab: &Lab, host: &Platform<'_>) -> Result {
+    create_images(lab, &["images/web.raw", "images/data.raw"])?;
+    host.define("web", "", &[disk("vda", "raw", "VOLUME/images/web.raw"), disk("vdb", "raw", "VOLUME/images/data.raw")])
+}
+
+#[test]
+fn a_vm_without_a_policy_is_snapshotted_rolled_back_cloned_and_deleted() -> Result {
+    let lab = Lab::new("by-name", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    define_web(&lab, &host)?;
+    let before = visible_files(&lab)?;
+    for line in ["vm snapshot VOLUME web", "vm clone VOLUME web copy", "vm delete VOLUME web"] {
+        ok(&host, &format!("{line} --dry-run"))?;
+    }
+    refuses(&host, "vm delete VOLUME web", "add --yes")?;
+    ensure!(visible_files(&lab)? == before);
+
+    ok(&host, "vm snapshot VOLUME web --name first")?;
+    refuses(&host, "vm snapshot VOLUME web --name first", "--delete first")?;
+    ensure!(ok(&host, "vm snapshot VOLUME web --list")?.contains("first"));
+    let warning = host.run("snapshot VOLUME/images/web.raw --name half")?.ok("half a snapshot")?.err;
+    ensure!(warning.contains("data.raw") && warning.contains("luna vm snapshot"), "{warning}");
+    refuses(&host, "vm clone VOLUME web copy --at half", "no snapshot of all its disks")?;
+    ok(&host, "vm snapshot VOLUME web --delete half")?;
+
+    scribble(&lab.path("images/data.raw"), 0, 4096, 1)?;
+    ok(&host, "vm clone VOLUME web old --at first")?;
+    ok(&host, "vm clone VOLUME web new1 new2")?;
+    refuses(&host, "vm clone VOLUME web old", "choose another one")?;
+    compare(&lab.path("images/old/data.raw"), &lab.path("images/data.raw@first"))?;
+    compare(&lab.path("images/new2/data.raw"), &lab.path("images/data.raw"))?;
+    ok(&host, "vm rollback VOLUME web --at first")?;
+    compare(&lab.path("images/old/data.raw"), &lab.path("images/data.raw"))?;
+
+    let guest = File::open(lab.path("images/new1/data.raw"))?;
+    refuses(&host, "vm delete VOLUME new1 --yes", "data.raw")?;
+    drop(guest);
+    for name in ["web", "new1", "new2"] {
+        ok(&host, &format!("vm delete VOLUME {name} --yes"))?;
+    }
+    ensure!(visible_files(&lab)? == "old old/data.raw old/web.raw", "{}", visible_files(&lab)?);
+    ensure!(host.root.join("etc/libvirt/qemu").read_dir()?.count() == 1);
+    lab.finish()
+}
+
+#[test]
+fn a_clone_replaces_only_what_an_interrupted_one_has_left() -> Result {
+    let lab = Lab::new("by-name-repeated", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    define_web(&lab, &host)?;
+    create_images(&lab, &["images/stranger/web.raw"])?;
+    refuses(&host, "vm clone VOLUME web stranger", "has other files")?;
+
+    let virsh = fs::read_to_string(host.root.join("virsh"))?;
+    fs::write(host.root.join("virsh"), virsh.replace("\ndefine*)", "\ndefine*) kill -KILL $PPID; exit 1;"))?;
+    ensure!(host.run("vm clone VOLUME web copy")?.code != 0 && lab.path("images/copy/web.raw").exists());
+    fs::write(host.root.join("virsh"), virsh)?;
+    scribble(&lab.path("images/web.raw"), 0, 4096, 1)?;
+    ok(&host, "vm clone VOLUME web copy")?;
+    compare(&lab.path("images/copy/web.raw"), &lab.path("images/web.raw"))?;
+    ensure!(!visible_files(&lab)?.contains("luna-vm-clone"), "{}", visible_files(&lab)?);
+    lab.finish()
+}
+
+#[test]
+fn a_deletion_keeps_what_others_need_and_a_clone_needs_nothing_of_its_original() -> Result {
+    let lab = Lab::new("by-name-shared", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/base.raw", "images/common.raw", "images/own.raw"])?;
+    lab.qemu_img("create -f qcow2 -F raw -b base.raw VOLUME/images/web.qcow2")?;
+    let [common, own] = [disk("vdb", "raw", "VOLUME/images/common.raw"), disk("vdc", "raw", "VOLUME/images/own.raw")];
+    host.define("web", "", &[disk("vda", "qcow2", "VOLUME/images/web.qcow2"), common.clone(), own])?;
+    host.define("other", "", &[common])?;
+    ok(&host, "vm snapshot VOLUME web --name golden")?;
+    lab.qemu_img("create -f qcow2 -F raw -b own.raw@golden VOLUME/images/linked.qcow2")?;
+    refuses(&host, "vm snapshot VOLUME web --delete golden", "an overlay builds on it")?;
+    ok(&host, "vm clone VOLUME web copy")?;
+    let plan: Value = serde_json::from_str(&ok(&host, "vm delete VOLUME web --yes --json")?)?;
+    for (file, stays) in [("base.raw", true), ("common.raw", true), ("own.raw@golden", true), ("own.raw", false), ("web.qcow2", false)] {
+        ensure!(lab.path("images").join(file).exists() == stays, "{file}: {plan}");
+    }
+    ensure!(fs::read_to_string(plan["definition"].as_str().context("no definition")?)?.contains("web.qcow2"));
+    fs::rename(lab.path("images/base.raw"), lab.path("base.raw"))?;
+    compare(&lab.path("images/copy/web.qcow2"), &lab.path("base.raw"))?;
+
+    host.define("split", "", &[disk("vda", "raw", "VOLUME/base.raw"), disk("vdb", "raw", "/dev/sdz")])?;
+    for line in ["vm snapshot VOLUME split", "vm clone VOLUME split half"] {
+        refuses(&host, line, "its disk vdb is not on this volume")?;
+        ok(&host, &format!("{line} --ignore-other-disks"))?;
+    }
+    ensure!(!fs::read_to_string(host.root.join("etc/libvirt/qemu/half.xml"))?.contains("sdz"));
+    lab.finish()
+}
+
+#[test]
+fn a_backed_up_vm_shows_its_space_and_its_deletion_ends_only_its_own_alarm() -> Result {
+    let lab = Lab::new("by-name-space", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    for name in ["lost", "web"] {
+        scribble(&lab.path(format!("images/{name}.raw")), 0, 20 * MIB, 1)?;
+        host.define(name, "", &[disk("vda", "raw", &format!("VOLUME/images/{name}.raw"))])?;
+    }
+    host.protect("VOLUME/images --backup SHARE --snapshots daily=2 --run", &["images/lost protected", "images/web protected"])?;
+    let disks = lab.ok("disks VOLUME")?.out;
+    ensure!(!disks.contains(".luna-protect"), "{disks}");
+    let list = lab.json("vm list VOLUME")?;
+    ensure!(list["vms"][1]["reclaimable"].as_u64().is_some_and(|bytes| (20 * MIB..21 * MIB).contains(&bytes)), "{list}");
+
+    fs::remove_file(lab.path("images/lost.raw"))?;
+    fs::remove_file(host.root.join("etc/libvirt/qemu/lost.xml"))?;
+    ensure!(ok(&host, "vm delete VOLUME web --yes")?.contains("free     20."));
+    ensure!(lab.ok("backup list SHARE")?.out.contains("web") && !visible_files(&lab)?.contains("web"));
+    lab.expect_states(&["lost removed"])?;
+    ensure!(lab.ok("vm list VOLUME lost")?.out.contains("protect."));
+    ensure!(lab.ok("status VOLUME")?.out.contains(&lab.expand("luna vm rollback VOLUME VOLUME/images/lost")));
+    let report = lab.run("protect VOLUME")?.out;
+    let (_, command) = report.trim_end().rsplit_once("run: luna ").context(report.clone())?;
+    lab.ok(command.lines().next().unwrap_or_default())?;
+    lab.expect_states(&[])?;
+    lab.finish()
+}
+
+#[test]
+fn a_guest_of_proxmox_ve_is_left_to_its_own_commands() -> Result {
+    let lab = Lab::new("by-name-proxmox", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    lab.new_vm(100)?;
+    host.write("etc/pve/qemu-server/100.conf", "name: web\nscsi0: vms:100/disk.raw\n")?;
+    host.protect("VOLUME/images --snapshots daily=1 --run", &["images/100 protected"])?;
+    refuses(&host, "vm snapshot VOLUME web --name first", "qm snapshot 100 first")?;
+    refuses(&host, "vm clone VOLUME 100 101", "qm clone 100")?;
+    refuses(&host, "vm delete VOLUME web --yes", "qm destroy 100")?;
+    lab.finish()
+}

@@ -1,0 +1,146 @@
+//! `luna vm delete`.
+
+use super::volume::Volume;
+use crate::cmd::is_yes;
+use crate::output::print_json;
+use anyhow::{Context, Result, ensure};
+use luna_client::disks::human_or_unknown;
+use luna_client::duration::in_whole_units;
+use luna_client::escape::escaped;
+use luna_client::jobs::{Job, JobKind};
+use luna_client::local_time::now_ms;
+use luna_client::{daemon, paste};
+use luna_format::cluster::RETENTION_KEY;
+use luna_guests::recovery::{Deletion, KeptFile};
+use luna_protect::change::forget_jobs;
+use serde::Serialize;
+use std::fmt::Write;
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+
+/// Arguments of `luna vm delete`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Stop the VM first, and run the command on its host. It shows what goes and what stays, and asks. It keeps each file \
+that another VM or an overlay needs, shareable and read-only disks, and backing files outside the VM's own directory. It touches no backup \
+and no replica. If the command is interrupted, run it again. On Proxmox VE, use 'qm destroy'.
+
+Examples:
+  luna vm delete /srv/vms web-test
+  luna vm delete /srv/vms web-test --yes"
+)]
+pub struct DeleteArgs {
+    /// Mount point of the volume, or a directory on it
+    dir: PathBuf,
+    /// The name, UUID or path of the VM
+    vm: PathBuf,
+    /// Do not ask; a script needs this
+    #[arg(short, long)]
+    yes: bool,
+    /// Show what would be done, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Serialize)]
+struct DeletionJson<'a> {
+    vm: &'a str,
+    dry_run: bool,
+    images: Vec<String>,
+    snapshots: Vec<String>,
+    kept: &'a [KeptFile],
+    reclaimable: Option<u64>,
+    undelete_seconds: u64,
+    repositories: Vec<&'a str>,
+    definition: String,
+}
+
+impl DeletionJson<'_> {
+    fn text(&self, root: &Path) -> String {
+        let mut text = String::new();
+        for image in &self.images {
+            let _ = writeln!(text, "delete   {}", escaped(image));
+        }
+        if !self.snapshots.is_empty() {
+            let count = self.snapshots.len();
+            let _ = writeln!(text, "delete   {count} snapshot file{}, for good", if count == 1 { "" } else { "s" });
+        }
+        for KeptFile { path, reason } in self.kept {
+            let _ = writeln!(text, "keep     {}, because {reason}", escaped(path));
+        }
+        for repository in &self.repositories {
+            let _ = writeln!(text, "keep     its backups in {}", escaped(repository));
+        }
+        let _ = writeln!(text, "keep     its definition as {}, beside its firmware state", escaped(&self.definition));
+        let freed = human_or_unknown(self.reclaimable);
+        let _ = match self.undelete_seconds {
+            0 => writeln!(text, "free     {freed}, now; the images cannot be undeleted"),
+            seconds => {
+                let time = in_whole_units(seconds);
+                writeln!(
+                    text,
+                    "free     {freed}; for up to {time}, the images can be brought back with: luna undelete {}",
+                    paste::path(root)
+                )
+            }
+        };
+        text
+    }
+}
+
+fn confirm(name: &str) -> Result<()> {
+    ensure!(std::io::stdin().is_terminal(), "nothing was deleted; add --yes to delete {name} without a question");
+    eprint!("Delete the VM {name}? [y/N] ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    ensure!(is_yes(answer.trim()), "nothing was deleted");
+    Ok(())
+}
+
+/// Runs the command.
+pub fn run(args: &DeleteArgs) -> Result<()> {
+    let volume = Volume::open(&args.dir)?;
+    let vm = volume.named(&args.vm)?;
+    let name = escaped(vm.name());
+    let context = || format!("cannot delete {name}");
+    let deletion =
+        vm.require_libvirt(|tool, id| format!("{tool} destroy {id} --purge")).and_then(|()| Deletion::plan(&vm)).with_context(context)?;
+    let texts = |paths: &[PathBuf]| paths.iter().map(|path| path.to_string_lossy().into_owned()).collect();
+    let summary = DeletionJson {
+        vm: vm.name(),
+        dry_run: args.dry_run,
+        images: texts(&deletion.images),
+        snapshots: texts(&deletion.snapshots),
+        kept: &deletion.kept,
+        reclaimable: deletion.freed_bytes(),
+        undelete_seconds: daemon::status(&volume.store.root)?.setting(RETENTION_KEY),
+        repositories: deletion.jobs.iter().filter(|job| job.kind == JobKind::Backup).map(|job| job.target.as_str()).collect(),
+        definition: deletion.last_definition().to_string_lossy().into_owned(),
+    };
+    let must_ask = !args.dry_run && !args.yes;
+    if !args.json {
+        print!("{}", summary.text(&volume.store.root));
+    } else if must_ask {
+        eprint!("{}", summary.text(&volume.store.root));
+    }
+    if must_ask {
+        confirm(&name)?;
+    }
+    if !args.dry_run {
+        deletion.apply().with_context(context)?;
+        let is_its_own = |job: &Job| deletion.jobs.contains(job);
+        if !deletion.jobs.is_empty() {
+            forget_jobs(&volume.store, &vm.source(), is_its_own, now_ms())
+                .with_context(|| format!("{name} is deleted, but its jobs remain"))?;
+        }
+    }
+    if args.json {
+        print_json(&summary);
+    } else {
+        println!("{name}: {}", if args.dry_run { "would be deleted" } else { "deleted" });
+    }
+    Ok(())
+}

@@ -1,0 +1,214 @@
+//! Deletes a libvirt domain with its files.
+//!
+//! Invariants:
+//! - A file stays if another guest or an overlay needs it, or may be meant to.
+//! - The description goes last, so a repeated command finds what an interrupted one has left.
+
+use super::named::NamedVm;
+use crate::host::entries;
+use crate::store::directory::{DEFINITION_SUFFIX, Directory, key_of, lock, version_name};
+use crate::store::versions::History;
+use anyhow::{Context, Result, bail, ensure};
+use luna_client::disks::{SpaceReader, freed_together};
+use luna_client::escape::{escaped, lossy_path};
+use luna_client::file_flags::require_unprotected;
+use luna_client::jobs::{Job, StoreLock};
+use luna_client::snapshots::attribute::is_snapshot;
+use luna_client::snapshots::names::{dir_of, possible_images};
+use luna_client::snapshots::new_file::make_durable;
+use luna_client::snapshots::users::require_unused;
+use luna_client::vms::Catalog;
+use luna_client::vms::overlays::Dependents;
+use luna_client::{paste, progress};
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+const UNDEFINE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// A file of a deleted VM that stays.
+#[derive(Serialize)]
+pub struct KeptFile {
+    /// Where it is.
+    #[serde(serialize_with = "lossy_path")]
+    pub path: PathBuf,
+    /// It continues "because".
+    pub reason: String,
+}
+
+/// What the deletion of a VM removes.
+pub struct Deletion<'a> {
+    vm: &'a NamedVm,
+    /// Its disks, with the backing files and the firmware state in its own directory.
+    pub images: Vec<PathBuf>,
+    /// Their snapshots.
+    pub snapshots: Vec<PathBuf>,
+    /// What it uses, but does not have to itself.
+    pub kept: Vec<KeptFile>,
+    /// The jobs that have copied it.
+    pub jobs: Vec<Job>,
+}
+
+fn remove(path: &Path) -> Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        other => other.with_context(|| format!("cannot delete {}", escaped(path))),
+    }
+}
+
+impl<'a> Deletion<'a> {
+    /// Changes nothing. Fails if the VM runs, belongs to another host, or is a template that is protected.
+    pub fn plan(vm: &'a NamedVm) -> Result<Self> {
+        let name = paste::word(vm.name());
+        ensure!(vm.known.facts.running_on.is_none(), "it is running; stop it first: virsh shutdown {name}");
+        if let Some(hosts) = vm.remote_hosts() {
+            let register = format!("luna vm register {} {name}", paste::path(&vm.store.root));
+            bail!("it is defined on {hosts}; run the command there. If that host no longer has it, first run: {register}");
+        }
+        let source = vm.description.source.to_string_lossy();
+        let jobs = vm.store.records()?.into_iter().map(|record| record.job).filter(|job| job.source == source);
+        let jobs = jobs.filter(|_| vm.known.description.is_some()).collect();
+        let mut deletion = Self { vm, images: Vec::new(), snapshots: Vec::new(), kept: Vec::new(), jobs };
+        deletion.choose_images()?;
+        deletion.choose_snapshots()?;
+        deletion.images.retain(|image| image.exists());
+        Ok(deletion)
+    }
+
+    fn absolute(&self, relative: &Path) -> PathBuf {
+        self.vm.store.root.join(relative)
+    }
+
+    /// Why a file of the VM must stay. `doomed` are those that will be gone.
+    fn reason_to_keep(&self, path: &Path, doomed: &[PathBuf]) -> Result<Option<String>> {
+        let NamedVm { site, known, guest, .. } = self.vm;
+        let guests = site.guests()?;
+        let mut others = guests.iter().filter(|other| !Rc::ptr_eq(other, known) && other.facts.identity != known.facts.identity);
+        let is_used = |facts: &luna_recovery::Guest| facts.uses(path) || facts.firmware.iter().any(|state| path.starts_with(state));
+        if let Some(other) = others.find(|other| other.facts.is_defined() && is_used(&other.facts)) {
+            return Ok(Some(format!("the VM {} uses it too", escaped(&other.facts.identity.name))));
+        }
+        let disk = guest.disks.iter().find(|disk| disk.image().is_some_and(|image| site.resolve(image) == path));
+        if disk.is_some_and(|disk| disk.is_shareable || !disk.is_writable) {
+            return Ok(Some("it is a shareable or read-only disk".into()));
+        }
+        let is_state = guest.states.iter().any(|state| path.starts_with(site.resolve(state.path())));
+        let is_in_own_directory = self.vm.own_directory().is_some_and(|own| dir_of(path) == own);
+        if !self.vm.images().iter().any(|image| image == path) && !is_state && !is_in_own_directory {
+            return Ok(Some("it may be a template".into()));
+        }
+        site.require_known_overlays(path, &BTreeSet::new())?;
+        let overlay = site.overlays_of(path, &guests).into_iter().find(|overlay| !doomed.contains(&overlay.path));
+        Ok(overlay.map(|overlay| format!("the overlay {} builds on it", escaped(&overlay.path))))
+    }
+
+    /// An overlay comes before its backing file.
+    fn choose_images(&mut self) -> Result<()> {
+        let description = &self.vm.description;
+        let mut seen = BTreeSet::new();
+        let files = description.layers().map(|layer| &layer.path).chain(&description.firmware).map(|path| self.absolute(path));
+        for path in Vec::from_iter(files.filter(|path| seen.insert(path.clone()) && !matches!(is_snapshot(path), Ok(true)))) {
+            let reason = if path.exists() { self.reason_to_keep(&path, &self.images)? } else { None };
+            if let Some(reason) = reason {
+                self.kept.push(KeptFile { path, reason });
+                continue;
+            }
+            if path.exists() {
+                require_unprotected(&path)?;
+                require_unused(&path)?;
+            }
+            self.images.push(path);
+        }
+        Ok(())
+    }
+
+    fn choose_snapshots(&mut self) -> Result<()> {
+        let committed = self.vm.known.description.iter().flat_map(|saved| &saved.disks).flat_map(|disk| &disk.committed);
+        let former = committed.map(|overlay| self.absolute(overlay)).filter(|overlay| !overlay.exists());
+        let images = BTreeSet::from_iter(self.images.iter().cloned().chain(former));
+        let dependents = Dependents::default();
+        for directory in BTreeSet::from_iter(images.iter().map(|image| dir_of(image))) {
+            for path in entries(directory)? {
+                let image = possible_images(&path).find(|image| images.contains(image) || matches!(is_snapshot(image), Ok(false)));
+                if !image.is_some_and(|image| images.contains(&image)) || !matches!(is_snapshot(&path), Ok(true)) {
+                    continue;
+                }
+                let immutable = require_unprotected(&path).err().map(|_| "it is immutable".to_owned());
+                match dependents.need_for(&path)?.map(|need| need.to_string()).or(immutable) {
+                    Some(reason) => self.kept.push(KeptFile { path, reason }),
+                    None => self.snapshots.push(path),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// That includes the snapshots that its jobs keep for their next runs. `None` if it cannot be counted.
+    pub fn freed_bytes(&self) -> Option<u64> {
+        let bases = self.jobs.iter().flat_map(|job| entries(&self.vm.store.working_directory(job)).unwrap_or_default());
+        let files = Vec::from_iter(self.images.iter().chain(&self.snapshots).cloned().chain(bases.filter(|file| file.is_file())));
+        freed_together(&SpaceReader::quick(), &files, &[], None)
+    }
+
+    /// Where the history of the guest keeps its last definition, beside its firmware state.
+    pub fn last_definition(&self) -> PathBuf {
+        let NamedVm { store, description, state, .. } = self.vm;
+        Directory::of(store, description).path.join(version_name(DEFINITION_SUFFIX, &state[DEFINITION_SUFFIX]))
+    }
+
+    fn undefine(&self) -> Result<()> {
+        let NamedVm { site, store, known, description, state, .. } = self.vm;
+        {
+            let _lock = lock(store)?;
+            let mut history = History::read(Directory::of(store, description))?;
+            for (suffix, content) in state {
+                history.keep(suffix, content)?;
+            }
+        }
+        let Some(uuid) = known.local.as_ref().and_then(|guest| guest.uuid.as_deref()) else { return Ok(()) };
+        let guests = site.guests()?;
+        let others = guests.iter().filter(|other| other.facts.identity != known.facts.identity);
+        let shares_state = others.flat_map(|other| &other.facts.firmware).any(|path| known.facts.firmware.contains(path));
+        let mut arguments = vec!["undefine", uuid, "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"];
+        arguments.extend(if shares_state { &["--keep-nvram", "--keep-tpm"][..] } else { &["--nvram"] });
+        site.host.virsh(&arguments, UNDEFINE_TIMEOUT).map(drop)
+    }
+
+    fn remove_saved_files(&self) -> Result<()> {
+        let store = &self.vm.store;
+        let _lock = lock(store)?;
+        let mut catalog = Catalog::stored(store)?;
+        let key = key_of(&self.vm.description);
+        let listed = Vec::from_iter(catalog.extract_if(.., |saved| key_of(saved) == key));
+        for saved in listed.iter().chain(&self.vm.known.description) {
+            for file in saved.copies.iter().chain([&saved.definition, &saved.path()]) {
+                remove(&self.absolute(file))?;
+            }
+        }
+        if listed.is_empty() { Ok(()) } else { Catalog::store(store, &catalog) }
+    }
+
+    /// The caller then forgets the jobs.
+    pub fn apply(&self) -> Result<()> {
+        let NamedVm { store, known, .. } = self.vm;
+        let _locks = self.jobs.iter().map(|job| store.lock_job(job)).collect::<Result<Vec<StoreLock>>>()?;
+        // It may have been started while the command has waited for its answer. libvirt would then only make it transient.
+        self.images.iter().try_for_each(|image| require_unused(image))?;
+        self.undefine()?;
+        self.images.iter().try_for_each(|image| if image.exists() { require_unused(image) } else { Ok(()) })?;
+        for file in self.snapshots.iter().chain(&self.images) {
+            remove(file)?;
+        }
+        self.remove_saved_files()?;
+        // It stays if it has other files.
+        let _ = self.vm.own_directory().map(std::fs::remove_dir);
+        make_durable(&store.path(""))?;
+        for host in &known.facts.other_hosts {
+            progress::warn(format!("{} may still have a definition of it; remove that with 'virsh undefine'", escaped(host)));
+        }
+        Ok(())
+    }
+}
