@@ -79,7 +79,7 @@ const LOOKS: &[(&str, Outcome)] = &[
 
 /// The commands that always change something, copy data, or use no mount.
 const OTHERS: &str = "backup hold, backup init, backup release, backup run, backup verify, certify, confirm-dead, demo, detach, dump, export, \
-                      freeze, fsck, grow, import, mkfs, mount, receive, replica handover, resignature, restart, send, serve, split, trim, \
+                      freeze, fsck, grow, import, mkfs, mount, notify, receive, replica handover, resignature, restart, send, serve, split, trim, \
                       umount, volume add, volume replace";
 
 /// The commands at and below this one that have no subcommands, each with its help.

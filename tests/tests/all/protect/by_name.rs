@@ -160,3 +160,41 @@ fn a_guest_of_proxmox_ve_is_left_to_its_own_commands() -> Result {
     refuses(&host, "vm delete VOLUME web --yes", "qm destroy 100")?;
     lab.finish()
 }
+
+#[test]
+fn a_deletion_takes_no_vm_by_a_guess_and_nothing_that_a_kept_file_builds_on() -> Result {
+    let lab = Lab::new("by-name-guesses", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/test/disk.raw", "images/web/base.raw", "images/web/media.raw"])?;
+    host.define("prod", "", &[disk("vda", "raw", "VOLUME/images/test/disk.raw")])?;
+    ok(&host, "vm snapshot VOLUME prod --name golden")?;
+    refuses(&host, "vm delete VOLUME test --yes", "if you mean prod")?;
+    refuses(&host, "vm delete VOLUME/images/web prod --yes", "prod")?;
+
+    lab.qemu_img("create -f qcow2 -F raw -b base.raw VOLUME/images/web/top.qcow2")?;
+    host.define("web", "", &[disk("vda", "qcow2", "VOLUME/images/web/top.qcow2"), disk("vdb", "raw", "VOLUME/images/web/media.raw")])?;
+    ok(&host, "vm snapshot VOLUME web --name golden")?;
+    lab.qemu_img("create -f qcow2 -F qcow2 -b web/top.qcow2@golden VOLUME/images/linked.qcow2")?;
+    let medium = disk("hdc", "raw", "VOLUME/images/web/media.raw").replace("'disk'", "'cdrom'");
+    host.define(
+        "reader",
+        "",
+        &[medium, disk("vda", "raw", "VOLUME/images/test/disk.raw@golden").replace("</disk>", "<readonly/></disk>")],
+    )?;
+    refuses(&host, "vm snapshot VOLUME prod --delete golden", "the VM reader uses it")?;
+
+    let virsh = fs::read_to_string(host.root.join("virsh"))?;
+    fs::write(host.root.join("virsh"), virsh.replace("undefine*)", "undefine*) exit 1;"))?;
+    refuses(&host, "vm delete VOLUME web --yes", "virsh has failed")?;
+    fs::write(host.root.join("virsh"), virsh)?;
+    ok(&host, "vm delete VOLUME web --yes")?;
+    compare(&lab.path("images/linked.qcow2"), &lab.path("images/web/base.raw"))?;
+    ensure!(lab.path("images/web/media.raw").exists() && !lab.path("images/web/top.qcow2").exists());
+
+    // The VM is removed by hand, and a VM of another host gets its path.
+    fs::remove_file(host.root.join("etc/libvirt/qemu/prod.xml"))?;
+    fs::remove_file(lab.path("images/test/disk.raw"))?;
+    create_images(&lab, &["images/test/disk.raw"])?;
+    ensure!(ok(&host, "vm delete VOLUME prod --yes")?.contains("not known to be the file") && lab.path("images/test/disk.raw").exists());
+    lab.finish()
+}

@@ -71,6 +71,8 @@ const DELETING_WORDS: [&str; 12] =
 
 /// These have such a word, but need no case of their own, each with the reason.
 const WITHOUT_CASE: &[(&str, &str)] = &[
+    ("vm delete", "the previous release lacks it"),
+    ("vm snapshot --delete", "the previous release lacks it"),
     ("backup restore --removed-vms", "it restores"),
     ("backup restore --keep-shared", "it leaves a disk as it is"),
     ("replica failover --keep-shared", "it leaves a disk as it is"),

@@ -35,8 +35,8 @@ fn load_space_snapshots_and_protection_are_shown_and_names_stay_text() -> Result
     browser.see("tbody", &["0-archive", MARKUP])?;
     browser.press("/<IMG src")?;
     browser.see(".pager", &["1 image"])?;
-    // The focus must have survived the update. It passes the table and its eleven headings.
-    browser.press(&(TAB.repeat(13) + ENTER))?;
+    // The focus must have survived the update. It passes the table and its twelve headings.
+    browser.press(&(TAB.repeat(14) + ENTER))?;
     browser.see("#family", &["No snapshot"])?;
 
     luna(&["snapshot", &busy, "--name", "monday"])?;

@@ -86,19 +86,19 @@ impl Protection {
             match report.job.kind {
                 // Only a definition ties snapshots to a VM that has no disks.
                 JobKind::Snapshot if vm.definition.is_some() => {
-                    format!(", or return to its last snapshot: luna vm rollback {} {source}", paste::path(dir))
+                    format!("; or return to its last snapshot: luna vm rollback {} {source}", paste::path(dir))
                 }
-                JobKind::Snapshot => format!(", or look for its snapshots: luna disks {} --snapshots", paste::path(dir)),
-                JobKind::Backup if contains_others => format!(", or look for its backup: luna backup list {repository}"),
+                JobKind::Snapshot => format!("; or look for its snapshots: luna disks {} --snapshots", paste::path(dir)),
+                JobKind::Backup if contains_others => format!("; or look for its backup: luna backup list {repository}"),
                 JobKind::Backup => format!(
-                    ", or restore its backup: luna vm restore {repository} {source} --replace (add --register if it is no longer defined)"
+                    "; or restore its backup: luna vm restore {repository} {source} --replace; add --register if it is no longer defined"
                 ),
                 JobKind::Replication => String::new(),
             }
         };
         let ways = String::from_iter(copies.into_iter().map(way));
         let undelete = format!("luna undelete {}", paste::path(dir));
-        format!("if that was a mistake, look for its images with '{undelete}'{ways}. Otherwise run: {}", forget_command(&path))
+        format!("if that was a mistake, look for its images with '{undelete}'{ways}; otherwise run: {}", forget_command(&path))
     }
 }
 

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use luna_client::disks::human_or_unknown;
 use luna_client::duration::in_whole_units;
 use luna_client::escape::escaped;
+use luna_client::images::MIN_IMAGE_BYTES;
 use luna_client::jobs::{Job, JobKind};
 use luna_client::local_time::now_ms;
 use luna_client::{daemon, paste};
@@ -23,7 +24,7 @@ use std::path::{Path, PathBuf};
 #[command(
     after_help = "Stop the VM first, and run the command on its host. It shows what goes and what stays, and asks. It keeps each file \
 that another VM or an overlay needs, shareable and read-only disks, and backing files outside the VM's own directory. It touches no backup \
-and no replica. If the command is interrupted, run it again. On Proxmox VE, use 'qm destroy'.
+and no replica. A stopped VM of another host is known only if a policy has saved its definition. If the command is interrupted, run it again. On Proxmox VE, use 'qm destroy'.
 
 Examples:
   luna vm delete /srv/vms web-test
@@ -52,6 +53,7 @@ struct DeletionJson<'a> {
     images: Vec<String>,
     snapshots: Vec<String>,
     kept: &'a [KeptFile],
+    other_hosts: &'a [String],
     reclaimable: Option<u64>,
     undelete_seconds: u64,
     repositories: Vec<&'a str>,
@@ -62,7 +64,8 @@ impl DeletionJson<'_> {
     fn text(&self, root: &Path) -> String {
         let mut text = String::new();
         for image in &self.images {
-            let _ = writeln!(text, "delete   {}", escaped(image));
+            let is_small = std::fs::metadata(image).is_ok_and(|file| file.len() < MIN_IMAGE_BYTES);
+            let _ = writeln!(text, "delete   {}{}", escaped(image), if is_small { ", for good, because it is small" } else { "" });
         }
         if !self.snapshots.is_empty() {
             let count = self.snapshots.len();
@@ -70,6 +73,9 @@ impl DeletionJson<'_> {
         }
         for KeptFile { path, reason } in self.kept {
             let _ = writeln!(text, "keep     {}, because {reason}", escaped(path));
+        }
+        for host in self.other_hosts {
+            let _ = writeln!(text, "warning  {} has defined it too; if it is still needed there, do not go on", escaped(host));
         }
         for repository in &self.repositories {
             let _ = writeln!(text, "keep     its backups in {}", escaped(repository));
@@ -115,6 +121,7 @@ pub fn run(args: &DeleteArgs) -> Result<()> {
         images: texts(&deletion.images),
         snapshots: texts(&deletion.snapshots),
         kept: &deletion.kept,
+        other_hosts: deletion.other_hosts(),
         reclaimable: deletion.freed_bytes(),
         undelete_seconds: daemon::status(&volume.store.root)?.setting(RETENTION_KEY),
         repositories: deletion.jobs.iter().filter(|job| job.kind == JobKind::Backup).map(|job| job.target.as_str()).collect(),

@@ -19,8 +19,8 @@ use std::path::PathBuf;
   HOST        the host that has the VM's disks open for writing, or in parentheses, those that have defined it
   PROTECTION  its state in 'luna protect', which also gives the reasons
   USED        allocated space, including blocks shared with snapshots and clones
-  FREES       space that would be freed by deleting the VM or the unused image, with its snapshots and what is kept for its
-              next backup; the VMs are sorted by this
+  FREES       space that would be freed by deleting all listed disks of the VM, or the unused image, with their snapshots and
+              what is kept for the next backup; the VMs are sorted by this
 
 Luna knows only the definitions that 'luna protect' or 'luna backup run' has saved. Before you delete an unused image, check that \
 no other guest needs it.

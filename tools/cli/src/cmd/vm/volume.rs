@@ -19,6 +19,7 @@ use std::rc::Rc;
 pub(super) struct Volume {
     pub(super) store: JobStore,
     pub(super) inventory: Inventory,
+    directory: PathBuf,
     /// Those in and below the directory, including the VMs whose disks have been deleted.
     pub(super) sources: BTreeSet<PathBuf>,
     /// With their present names first.
@@ -37,7 +38,7 @@ impl Volume {
         sources.extend(inventory.catalog.descriptions().keys().filter(|source| source.starts_with(&directory)).cloned());
         let mut guests = Host::default().known_guests(&store)?;
         guests.extend(inventory.catalog.descriptions().values().cloned());
-        Ok(Self { store, inventory, sources, guests, _lun: lun })
+        Ok(Self { store, inventory, directory, sources, guests, _lun: lun })
     }
 
     /// The source of the VM with this name, ID or path.
@@ -79,13 +80,17 @@ impl Volume {
         let mut site = Site::new(Some(&self.store.root), &self.store.root, request)?;
         site.trusts_copy = true;
         let site = Rc::new(site);
-        if let Some(vm) = NamedVm::of_this_host(&site, word)? {
+        if let Some(vm) = NamedVm::of_this_host(&site, word)?.filter(|vm| vm.source().starts_with(&self.directory)) {
             return Ok(vm);
         }
         let undefined = || format!("no definition of {} has been saved; run the command on its host, with its name", escaped(word));
         let advice = "a VM without a policy is known only on its own host";
         let source = self.select(word).map_err(|error| anyhow::anyhow!("{error:#} ({advice})"))?;
-        NamedVm::described_by(&site, self.inventory.catalog.descriptions().get(&source).with_context(undefined)?)
+        let vm = NamedVm::described_by(&site, self.inventory.catalog.descriptions().get(&source).with_context(undefined)?)?;
+        // A former name, or that of a directory, is too weak a reason to delete a VM.
+        let is_path = word.to_string_lossy().contains('/');
+        ensure!(is_path || vm.is_called(word), "no VM is called {}; if you mean {}, use that name", escaped(word), escaped(vm.name()));
+        Ok(vm)
     }
 
     pub(super) fn site(&self, kind: Kind, overrides: Overrides) -> Result<Rc<Site>> {

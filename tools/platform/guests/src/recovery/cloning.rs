@@ -9,7 +9,7 @@ use super::new_vm::NewVm;
 use super::outcome::Outcome;
 use super::site::Newcomer;
 use super::snapshots::{all_of, choose, not_found, require_intact};
-use super::snapshotting::open_all;
+use super::snapshotting::{TEMPORARY_SNAPSHOT, open_all};
 use super::stored::{Content, StoredCopy};
 use super::stored_state::State;
 use crate::firmware::NVRAM_SUFFIX;
@@ -18,6 +18,7 @@ use crate::store::directory::{DEFINITION_SUFFIX, Directory};
 use crate::store::instants::snapshot_path;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::{escaped, lossy_path};
+use luna_client::images::Format;
 use luna_client::jobs::{StoreLock, short_hash};
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::create;
@@ -28,14 +29,12 @@ use luna_client::vms::description::DESCRIPTION_SUFFIX;
 use luna_client::vms::{Description, Inventory};
 use luna_recovery::{Presence, Role};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The snapshot that gives all disks of the clones one instant. It exists only while the command runs.
-const TEMPORARY_SNAPSHOT: &str = "luna-vm-clone";
 const UNFINISHED_MARK: &str = ".luna-vm-clone";
 const MAX_LOCK_WAIT: Duration = Duration::from_mins(5);
 const RIGHTS_OF_OTHERS: u32 = 0o007;
@@ -94,6 +93,7 @@ impl<'a> Original<'a> {
                 original.hold_still()?;
             }
         }
+        original.require_plain_disks()?;
         original.add_unchanging_files()?;
         original.state.retain(|suffix, _| [DEFINITION_SUFFIX, NVRAM_SUFFIX].contains(&suffix.as_str()));
         Ok(original)
@@ -141,6 +141,20 @@ impl<'a> Original<'a> {
         for disk in self.description.disks.iter().filter(|disk| guest.disks.iter().any(|own| own.label == disk.label && own.is_writable)) {
             let is_captured = disk.layers.first().is_none_or(|top| self.contents.contains_key(&top.path));
             ensure!(is_captured, "the snapshot {} lacks its disk {}; choose another one", escaped(&snapshot.name), escaped(&disk.label));
+        }
+        Ok(())
+    }
+
+    fn require_plain_disks(&self) -> Result<()> {
+        let mut labels = BTreeSet::new();
+        for disk in &self.description.disks {
+            let label = escaped(&disk.label);
+            ensure!(
+                labels.insert(&disk.label),
+                "its disk {label} runs from another image than its definition names; correct that with 'virsh edit'"
+            );
+            let is_one_file = disk.layers.first().is_none_or(|top| matches!(top.format, Format::Raw | Format::Qcow2));
+            ensure!(is_one_file, "its disk {label} is neither raw nor qcow2; convert it with 'luna import'");
         }
         Ok(())
     }

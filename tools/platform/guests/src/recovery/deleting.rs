@@ -2,29 +2,32 @@
 //!
 //! Invariants:
 //! - A file stays if another guest or an overlay needs it, or may be meant to.
-//! - The description goes last, so a repeated command finds what an interrupted one has left.
+//! - The definition and the description go last, so a repeated command finds what an interrupted one has left.
 
 use super::named::NamedVm;
 use crate::host::entries;
+use crate::owners::register::Register;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, key_of, lock, version_name};
 use crate::store::versions::History;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::disks::{SpaceReader, freed_together};
 use luna_client::escape::{escaped, lossy_path};
 use luna_client::file_flags::require_unprotected;
+use luna_client::images::Format;
+use luna_client::images::vm::FileId;
 use luna_client::jobs::{Job, StoreLock};
+use luna_client::paste;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::names::{dir_of, possible_images};
 use luna_client::snapshots::new_file::make_durable;
 use luna_client::snapshots::users::require_unused;
-use luna_client::vms::Catalog;
+use luna_client::vms::description::Layer;
 use luna_client::vms::overlays::Dependents;
-use luna_client::{paste, progress};
+use luna_client::vms::{Catalog, Inventory};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::time::Duration;
 
 const UNDEFINE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -42,7 +45,7 @@ pub struct KeptFile {
 /// What the deletion of a VM removes.
 pub struct Deletion<'a> {
     vm: &'a NamedVm,
-    /// Its disks, with the backing files and the firmware state in its own directory.
+    /// Its disks, with the backing files in its own directory. An overlay comes before its backing file.
     pub images: Vec<PathBuf>,
     /// Their snapshots.
     pub snapshots: Vec<PathBuf>,
@@ -74,7 +77,9 @@ impl<'a> Deletion<'a> {
         let mut deletion = Self { vm, images: Vec::new(), snapshots: Vec::new(), kept: Vec::new(), jobs };
         deletion.choose_images()?;
         deletion.choose_snapshots()?;
+        deletion.keep_bases_of_kept_snapshots();
         deletion.images.retain(|image| image.exists());
+        deletion.kept.retain(|kept| kept.path.exists());
         Ok(deletion)
     }
 
@@ -82,37 +87,55 @@ impl<'a> Deletion<'a> {
         self.vm.store.root.join(relative)
     }
 
-    /// Why a file of the VM must stay. `doomed` are those that will be gone.
-    fn reason_to_keep(&self, path: &Path, doomed: &[PathBuf]) -> Result<Option<String>> {
-        let NamedVm { site, known, guest, .. } = self.vm;
-        let guests = site.guests()?;
-        let mut others = guests.iter().filter(|other| !Rc::ptr_eq(other, known) && other.facts.identity != known.facts.identity);
-        let is_used = |facts: &luna_recovery::Guest| facts.uses(path) || facts.firmware.iter().any(|state| path.starts_with(state));
-        if let Some(other) = others.find(|other| other.facts.is_defined() && is_used(&other.facts)) {
-            return Ok(Some(format!("the VM {} uses it too", escaped(&other.facts.identity.name))));
+    /// The path of an undefined VM may have been given to a VM that Luna does not know.
+    fn has_been_replaced(&self, image: &Path) -> Result<bool> {
+        if self.vm.known.local.is_some() {
+            return Ok(false);
+        }
+        let recorded = Register::read(&self.vm.store)?.images();
+        let id = FileId::of(image)?;
+        Ok(self.vm.description.owner.and_then(|number| recorded.get(&number)).is_none_or(|images| !images.contains(&id)))
+    }
+
+    /// Why an image of the VM must stay.
+    fn reason_to_keep(&self, path: &Path) -> Result<Option<String>> {
+        let NamedVm { site, guest, .. } = self.vm;
+        if path.with_file_name("set.json").exists() {
+            return Ok(Some("it belongs to a replica".into()));
+        }
+        if let Some(other) = self.vm.other_user_of(path)? {
+            return Ok(Some(format!("the VM {other} uses it too")));
         }
         let disk = guest.disks.iter().find(|disk| disk.image().is_some_and(|image| site.resolve(image) == path));
         if disk.is_some_and(|disk| disk.is_shareable || !disk.is_writable) {
             return Ok(Some("it is a shareable or read-only disk".into()));
         }
-        let is_state = guest.states.iter().any(|state| path.starts_with(site.resolve(state.path())));
         let is_in_own_directory = self.vm.own_directory().is_some_and(|own| dir_of(path) == own);
-        if !self.vm.images().iter().any(|image| image == path) && !is_state && !is_in_own_directory {
-            return Ok(Some("it may be a template".into()));
+        if !self.vm.images().iter().any(|image| image == path) && !is_in_own_directory {
+            return Ok(Some("it may be a template; its snapshots stay too".into()));
+        }
+        if !path.exists() {
+            return Ok(None);
+        }
+        if self.has_been_replaced(path)? {
+            return Ok(Some("it is not known to be the file that the VM had".into()));
         }
         site.require_known_overlays(path, &BTreeSet::new())?;
-        let overlay = site.overlays_of(path, &guests).into_iter().find(|overlay| !doomed.contains(&overlay.path));
+        let overlay = site.overlays_of(path, &site.guests()?).into_iter().find(|overlay| !self.images.contains(&overlay.path));
         Ok(overlay.map(|overlay| format!("the overlay {} builds on it", escaped(&overlay.path))))
     }
 
-    /// An overlay comes before its backing file.
+    /// Its UEFI variables and TPM state, if it has those on the volume.
+    fn state_on_volume(&self) -> Vec<PathBuf> {
+        let NamedVm { site, guest, store, .. } = self.vm;
+        guest.states.iter().map(|state| site.resolve(state.path())).filter(|path| path.starts_with(&store.root) && path.exists()).collect()
+    }
+
     fn choose_images(&mut self) -> Result<()> {
-        let description = &self.vm.description;
         let mut seen = BTreeSet::new();
-        let files = description.layers().map(|layer| &layer.path).chain(&description.firmware).map(|path| self.absolute(path));
+        let files = self.vm.description.layers().map(|layer| self.absolute(&layer.path));
         for path in Vec::from_iter(files.filter(|path| seen.insert(path.clone()) && !matches!(is_snapshot(path), Ok(true)))) {
-            let reason = if path.exists() { self.reason_to_keep(&path, &self.images)? } else { None };
-            if let Some(reason) = reason {
+            if let Some(reason) = self.reason_to_keep(&path)? {
                 self.kept.push(KeptFile { path, reason });
                 continue;
             }
@@ -121,6 +144,9 @@ impl<'a> Deletion<'a> {
                 require_unused(&path)?;
             }
             self.images.push(path);
+        }
+        for path in self.state_on_volume() {
+            self.kept.push(KeptFile { path, reason: "it may have the keys of its disks, and could not be undeleted".into() });
         }
         Ok(())
     }
@@ -136,14 +162,37 @@ impl<'a> Deletion<'a> {
                 if !image.is_some_and(|image| images.contains(&image)) || !matches!(is_snapshot(&path), Ok(true)) {
                     continue;
                 }
-                let immutable = require_unprotected(&path).err().map(|_| "it is immutable".to_owned());
-                match dependents.need_for(&path)?.map(|need| need.to_string()).or(immutable) {
+                match self.vm.need_for(&dependents, &path)? {
                     Some(reason) => self.kept.push(KeptFile { path, reason }),
                     None => self.snapshots.push(path),
                 }
             }
         }
         Ok(())
+    }
+
+    /// The search for overlays passes over snapshots.
+    fn keep_bases_of_kept_snapshots(&mut self) {
+        let Some(volume) = &self.vm.site.volume else { return };
+        let format_of = |snapshot: &Path| {
+            let mut layers = self.vm.description.layers();
+            let own = layers.find(|layer| possible_images(snapshot).any(|image| image == volume.root.join(&layer.path)));
+            own.map_or(Format::Qcow2, |layer| layer.format)
+        };
+        let snapshots = self.kept.iter().map(|kept| kept.path.clone()).filter(|path| matches!(is_snapshot(path), Ok(true)));
+        for snapshot in Vec::from_iter(snapshots) {
+            let top = Layer { format: format_of(&snapshot), path: snapshot.clone() };
+            for base in Inventory::layers(&volume.root, &volume.resolver, &[top]).iter().map(|layer| volume.root.join(&layer.path)) {
+                let doomed =
+                    self.images.extract_if(.., |image| *image == base).chain(self.snapshots.extract_if(.., |other| *other == base));
+                self.kept.extend(doomed.map(|path| KeptFile { path, reason: format!("the snapshot {} builds on it", escaped(&snapshot)) }));
+            }
+        }
+    }
+
+    /// They may still have a definition of it, which stays.
+    pub fn other_hosts(&self) -> &[String] {
+        &self.vm.known.facts.other_hosts
     }
 
     /// That includes the snapshots that its jobs keep for their next runs. `None` if it cannot be counted.
@@ -159,21 +208,28 @@ impl<'a> Deletion<'a> {
         Directory::of(store, description).path.join(version_name(DEFINITION_SUFFIX, &state[DEFINITION_SUFFIX]))
     }
 
-    fn undefine(&self) -> Result<()> {
-        let NamedVm { site, store, known, description, state, .. } = self.vm;
-        {
-            let _lock = lock(store)?;
-            let mut history = History::read(Directory::of(store, description))?;
-            for (suffix, content) in state {
-                history.keep(suffix, content)?;
-            }
+    fn keep_history(&self) -> Result<()> {
+        let NamedVm { store, description, state, .. } = self.vm;
+        let _lock = lock(store)?;
+        let mut history = History::read(Directory::of(store, description))?;
+        for (suffix, content) in state {
+            history.keep(suffix, content)?;
         }
+        Ok(())
+    }
+
+    fn undefine(&self) -> Result<()> {
+        let NamedVm { site, known, .. } = self.vm;
         let Some(uuid) = known.local.as_ref().and_then(|guest| guest.uuid.as_deref()) else { return Ok(()) };
         let guests = site.guests()?;
         let others = guests.iter().filter(|other| other.facts.identity != known.facts.identity);
         let shares_state = others.flat_map(|other| &other.facts.firmware).any(|path| known.facts.firmware.contains(path));
         let mut arguments = vec!["undefine", uuid, "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"];
-        arguments.extend(if shares_state { &["--keep-nvram", "--keep-tpm"][..] } else { &["--nvram"] });
+        arguments.extend(if shares_state || !self.state_on_volume().is_empty() {
+            &["--keep-nvram", "--keep-tpm"][..]
+        } else {
+            &["--nvram"]
+        });
         site.host.virsh(&arguments, UNDEFINE_TIMEOUT).map(drop)
     }
 
@@ -193,22 +249,20 @@ impl<'a> Deletion<'a> {
 
     /// The caller then forgets the jobs.
     pub fn apply(&self) -> Result<()> {
-        let NamedVm { store, known, .. } = self.vm;
+        let store = &self.vm.store;
         let _locks = self.jobs.iter().map(|job| store.lock_job(job)).collect::<Result<Vec<StoreLock>>>()?;
-        // It may have been started while the command has waited for its answer. libvirt would then only make it transient.
+        self.keep_history()?;
+        // It may have been started while the command has waited for its answer.
         self.images.iter().try_for_each(|image| require_unused(image))?;
-        self.undefine()?;
-        self.images.iter().try_for_each(|image| if image.exists() { require_unused(image) } else { Ok(()) })?;
-        for file in self.snapshots.iter().chain(&self.images) {
+        // Only an overlay leads to its backing file.
+        for file in self.snapshots.iter().chain(self.images.iter().rev()) {
             remove(file)?;
         }
+        make_durable(&store.path(""))?;
+        self.undefine()?;
         self.remove_saved_files()?;
         // It stays if it has other files.
         let _ = self.vm.own_directory().map(std::fs::remove_dir);
-        make_durable(&store.path(""))?;
-        for host in &known.facts.other_hosts {
-            progress::warn(format!("{} may still have a definition of it; remove that with 'virsh undefine'", escaped(host)));
-        }
-        Ok(())
+        make_durable(&store.path(""))
     }
 }

@@ -10,9 +10,11 @@ use crate::proxmox::Storages;
 use crate::store::directory::DEFINITION_SUFFIX;
 use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
+use luna_client::file_flags::require_unprotected;
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
 use luna_client::vms::Description;
+use luna_client::vms::overlays::Dependents;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -71,7 +73,38 @@ impl NamedVm {
 
     /// What its platform calls it.
     pub fn name(&self) -> &str {
-        self.description.name()
+        if let GuestId::Libvirt(name) = &self.guest.id { name } else { self.description.name() }
+    }
+
+    /// Whether that is its present name, ID or UUID.
+    pub fn is_called(&self, word: &Path) -> bool {
+        self.guest.names().iter().any(|name| Path::new(name) == word)
+    }
+
+    /// The name of another guest that needs this file to start.
+    pub(super) fn other_user_of(&self, path: &Path) -> Result<Option<String>> {
+        let relative = path.trim_prefix(&self.store.root);
+        let needs = |other: &KnownGuest| {
+            let local = other.local.iter().flat_map(|guest| guest.media.iter().flat_map(|medium| &medium.path).chain(&guest.boot_files));
+            other.facts.uses(path)
+                || other.facts.firmware.iter().any(|state| path.starts_with(state))
+                || local.map(|file| self.site.resolve(file)).any(|file| file == path)
+                || other
+                    .description
+                    .as_ref()
+                    .is_some_and(|saved| saved.has_medium(relative) || saved.firmware.iter().any(|file| file == relative))
+        };
+        let is_other = |other: &Rc<KnownGuest>| other.facts.identity != self.known.facts.identity && other.facts.is_defined();
+        Ok(self.site.guests()?.into_iter().filter(is_other).find(|other| needs(other)).map(|other| escaped(&other.facts.identity.name)))
+    }
+
+    /// Why a snapshot must not be deleted.
+    pub(super) fn need_for(&self, dependents: &Dependents, snapshot: &Path) -> Result<Option<String>> {
+        if let Some(other) = self.other_user_of(snapshot)? {
+            return Ok(Some(format!("the VM {other} uses it")));
+        }
+        let immutable = require_unprotected(snapshot).err().map(|_| "it is immutable".to_owned());
+        Ok(dependents.need_for(snapshot)?.map(|need| need.to_string()).or(immutable))
     }
 
     /// The absolute path that identifies it in its jobs.

@@ -7,7 +7,6 @@ use super::stored::record_snapshot;
 use crate::store::instants::snapshot_path;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::file_flags::require_unprotected;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::create::{self, MAX_IMAGES};
 use luna_client::snapshots::new_file::make_durable;
@@ -17,6 +16,9 @@ use luna_client::vms::overlays::Dependents;
 use luna_client::{paste, progress};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+
+/// The snapshot that gives all disks of a clone one instant. It exists only while that command runs.
+pub(super) const TEMPORARY_SNAPSHOT: &str = "luna-vm-clone";
 
 pub(super) fn open_all(images: &[PathBuf]) -> Result<Vec<Source<'_>>> {
     ensure!(images.len() <= MAX_IMAGES, "it has {} images, and only {MAX_IMAGES} can be captured at one instant", images.len());
@@ -51,12 +53,15 @@ impl NamedVm {
         let snapshots = super::snapshots::all_of(&self.site, &self.store, self.known.description.as_ref(), &images)?;
         images.extend(snapshots.into_iter().filter(|snapshot| snapshot.name == name).flat_map(|snapshot| snapshot.images));
         // A disk that it has given to another guest takes its snapshots along.
+        let present = self.images();
         images.retain(|image| inventory.catalog.owner_of(image).is_none_or(|owner| owner == self.source()));
+        images.retain(|image| present.contains(image) || matches!(self.other_user_of(image), Ok(None)));
         Ok(images.iter().map(|image| snapshot_path(image, name)).filter(|path| matches!(is_snapshot(path), Ok(true))).collect())
     }
 
     /// Returns the new files. Its definition must have been saved just before, unless this is a dry run.
     pub fn take_snapshot(&self, inventory: &Inventory, name: &str, is_dry_run: bool) -> Result<Vec<PathBuf>> {
+        ensure!(name != TEMPORARY_SNAPSHOT, "'luna vm clone' uses this name; choose another one");
         if !self.files_of(inventory, name)?.is_empty() {
             let command =
                 format!("luna vm snapshot {} {} --delete {}", paste::path(&self.store.root), paste::word(self.name()), paste::word(name));
@@ -78,8 +83,7 @@ impl NamedVm {
         let last = files.last().context("it has no snapshot with this name")?;
         let dependents = Dependents::default();
         for file in &files {
-            require_unprotected(file)?;
-            if let Some(need) = dependents.need_for(file)? {
+            if let Some(need) = self.need_for(&dependents, file)? {
                 bail!("{} must stay, because {need}", escaped(file));
             }
         }
