@@ -137,7 +137,7 @@ impl Conductor {
             // A file in memory cannot be write-protected while it is open.
             disk_bytes: if options.availability && WriteProtection::is_available() { 0 } else { DISK_BYTES },
             hosts: 0,
-            options: if options.resume { resume::MOUNT_OPTIONS } else { "" },
+            options: if options.resume { resume::mount_options() } else { "" },
             time_limit,
             namespaces: net.namespaces.clone(),
             listen: "10.77.0.{}:7700",

@@ -9,7 +9,15 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::time::Duration;
 
 /// The program of `on_evict` differs from that of `luna setup`, because the workers are no VMs.
-pub(super) const MOUNT_OPTIONS: &str = "resume=auto,on_evict=/bin/true";
+pub(super) fn mount_options() -> &'static str {
+    if luna_control::resume::has_resend_fixes(&rustix::system::uname().release().to_string_lossy()) {
+        "resume=auto,on_evict=/bin/true"
+    } else {
+        // This kernel leaves resume=auto off. The plain option with its time limit does the same.
+        "resume,resume_within=30,on_evict=/bin/true"
+    }
+}
+
 const LIMIT: Duration = Duration::from_mins(2);
 /// A worker reports once per second.
 const TIME_FOR_LATE_ERRORS: Duration = Duration::from_secs(3);

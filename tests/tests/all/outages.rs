@@ -311,6 +311,8 @@ fn a_short_soak_with_tolerable_faults_evicts_no_host() -> Result {
 #[test]
 fn a_guest_counts_if_a_host_without_power_has_all_the_free_groups() -> Result {
     let site = Site::with_size("out-groups", 200 << 30)?;
+    // Any host could free a retained image, and would then have its groups.
+    site.cluster.luna(&["tune", &site.cluster.hosts[2].dir.to_string_lossy(), "undelete=off"])?.ok("tune")?;
     let image = direct(&site.cluster.path(0, "vm.raw"))?;
     image.set_len(1 << 30)?;
     image.sync_all()?;

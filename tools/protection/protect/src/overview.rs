@@ -141,7 +141,7 @@ fn select(store: &JobStore, candidates: &[Candidate], word: &Path) -> Result<Opt
     Ok(VmSelector { candidates, reach: Reach::Single }.select(word)?.indexes.first().copied())
 }
 
-fn snapshots_of(store: &JobStore, images: &BTreeSet<PathBuf>) -> Result<Vec<VmSnapshot>> {
+fn snapshots_of(store: &JobStore, images: &[PathBuf]) -> Result<Vec<VmSnapshot>> {
     let mut by_name = BTreeMap::<String, VmSnapshot>::new();
     for image in images.iter().filter(|image| dir_of(image).is_dir()) {
         let file = store.relative(image);
@@ -207,14 +207,16 @@ impl<'a> Volume<'a> {
     }
 
     /// [`Self::images`], and those of its definition that have been deleted.
-    fn images_with_snapshots(&self, source: &Path) -> BTreeSet<PathBuf> {
+    fn images_with_snapshots(&self, source: &Path) -> Vec<PathBuf> {
         let defined = self.description(source).into_iter().flat_map(Description::images).map(|image| self.store.root.join(image));
-        self.images(source).into_iter().chain(defined).collect()
+        let mut seen = BTreeSet::new();
+        self.images(source).into_iter().chain(defined).filter(|image| seen.insert(image.clone())).collect()
     }
 
     /// The files that hold the data of a VM alone, or together with its clones. `records` are those of all jobs.
     fn own_files(&self, source: &Path, shared: &BTreeSet<PathBuf>, records: &[Record]) -> Vec<PathBuf> {
-        let images = &self.images_with_snapshots(source) - shared;
+        let mut images = self.images_with_snapshots(source);
+        images.retain(|image| !shared.contains(image));
         let snapshots = images.iter().flat_map(|image| self.inventory.named_after(image));
         let relative = self.store.relative(source);
         let directories =
