@@ -9,7 +9,7 @@ mount_on() { luna mount "/dev/san/$1" "/mnt/$1" --name "$1" "${@:2}"; }
 lying() { LIE=$1 LD_PRELOAD=/run/liar.so "${@:2}"; }
 # recover_h2: kills h2, and prints what h1 logs about the fence
 recover_h2() {
-    put /mnt/h2/f before; kill_host h2
+    put /mnt/h2/f before; sync /mnt/h2/f /mnt/h2; kill_host h2
     timeout 90 bash -c 'echo after >>/mnt/h1/f' && grep -h 'key of the host' /run/luna/*.log | sort | tail -1
 }
 

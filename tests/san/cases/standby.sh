@@ -35,7 +35,7 @@ is "its guest has had no error in the failover" " 0 wrong, 0 errors" cat /run/gu
 is "no host had to register again" "^ \[1\]" grep -h 'registered again' /run/luna/*.log
 luna detach "$disk" >/dev/null
 
-put /mnt/h2/f before; kill_host h2
+put /mnt/h2/f before; sync /mnt/h2/f /mnt/h2; kill_host h2
 is "a host is recovered while its first path is on standby" "\[0\]" timeout 90 bash -c 'echo after >>/mnt/h1/f'
 is "  and is fenced on the active one" "EBADE" pr /dev/san/h2b write 1048576 1
 exit "$failed"

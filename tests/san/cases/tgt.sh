@@ -42,7 +42,7 @@ is "the mount is refused, and says why" "cannot be reserved safely.*as tgt does.
 is "  no key is left" "^ \[0\]" keys_of /dev/san/h1
 for h in h1 h2; do is "$h mounts with another method" "\[0\]" luna mount /dev/san/$h /mnt/$h --name $h -o fence_cmd=/bin/true; done
 is "  and h2 sends flushes now" "^write back" cat "$(sysfs /dev/san/h2)/queue/write_cache"
-put /mnt/h2/f before; kill_host h2
+put /mnt/h2/f before; sync /mnt/h2/f /mnt/h2; kill_host h2
 is "a failed host is recovered" "^before" timeout 90 head -c 6 /mnt/h1/f
 is "umount" "\[0\]" luna umount /mnt/h1
 is "fsck" "clean.*\[0\]" luna fsck -n /dev/san/h1

@@ -7,7 +7,7 @@ use crate::{libvirt, owners};
 use anyhow::{Context, Result};
 use luna_client::daemon;
 use luna_guests::domains::{Activity, Domain, Keeper, Saving, drive_hashes};
-use luna_ha_core::{Actor, Chore, Images, Local, Obstacle, Profile, Record, Run};
+use luna_ha_core::{Actor, Chain, Chore, Images, Local, Obstacle, Profile, Record, Run};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -137,6 +137,14 @@ impl<'a> Entry<'a> {
         domain.defined >= Some(arrival.created) && !is_outdated
     }
 
+    /// Records the images of a QEMU that has run here. The inner error is that of the history, without which the record is still right.
+    pub(crate) fn note_images(&mut self, domain: &Domain, note: fn(&mut Images, &BTreeMap<String, Chain>)) -> Result<Result<()>> {
+        let Some(disks) = domain.live_disks.as_ref().filter(|_| self.record().home == self.actor.host) else { return Ok(Ok(())) };
+        let noted = self.keeper.note_images(domain, note).context("cannot record its images");
+        self.locked.set_drives(drive_hashes(disks))?;
+        Ok(noted)
+    }
+
     /// `domain` must have been read under this lock, or come from the hook.
     pub(crate) fn settle(&mut self, domain: Option<&Domain>) -> Result<Balance> {
         let marks = &self.volume.marks;
@@ -155,18 +163,10 @@ impl<'a> Entry<'a> {
             Run::Ended(_) => mark.as_ref().is_some_and(|mark| mark.has_run),
             Run::Absent | Run::InTransition => false,
         };
+        let is_launch = mark.as_ref().is_some_and(|mark| !mark.has_run && !mark.is_incoming);
         let mut noted = Ok(());
-        if let Some(domain) = domain
-            && let Some(disks) = &domain.live_disks
-            && has_run
-            && self.record().home == self.actor.host
-        {
-            let is_launch = mark.as_ref().is_some_and(|mark| !mark.has_run && !mark.is_incoming);
-            noted = self
-                .keeper
-                .note_images(domain, if is_launch { Images::begin } else { Images::observe })
-                .context("cannot record its images");
-            self.locked.set_drives(drive_hashes(disks))?;
+        if let Some(domain) = domain.filter(|_| has_run) {
+            noted = self.note_images(domain, if is_launch { Images::begin } else { Images::observe })?;
         }
         // QEMU writes the migrated UEFI variables to their file only when the guest continues.
         let has_variables = arrival.is_none() || domain.is_none_or(|domain| domain.activity != Activity::Paused);

@@ -200,7 +200,13 @@ fn settle_if_possible(domain: &Domain, mark: &Mark) -> Result<()> {
     let volume = Volume::open(&mark.root)?;
     volume.require_settled()?;
     if volume.store.policy()?.is_some() {
-        Entry::lock(&volume, &volume.keeper()?, &domain.uuid)?.settle(Some(domain))?.saved?;
+        let keeper = volume.keeper()?;
+        let mut entry = Entry::lock(&volume, &keeper, &domain.uuid)?;
+        // The service may have settled the end of the run first, but only the hook has the images with which it has ended.
+        if mark.has_run && volume.marks.get(&domain.uuid).is_none() {
+            entry.note_images(domain, Images::observe)??;
+        }
+        entry.settle(Some(domain))?.saved?;
     }
     Ok(())
 }
