@@ -29,7 +29,12 @@ is "both hosts have the same report" "\[0\]" diff -I '"seconds"' /out/honest.jso
 is "it names the target and its settings" '"transport": "(iscsi|nvme-tcp)".*"(path_selector|iopolicy)": "[a-z]' cat /out/honest.json
 is "  but no host, device, address or serial number" "\[1\]" grep -Ei '\bh[12]\b|/dev/|10\.77|5a4e|6c756e61|iqn|nqn\.' /out/honest.json
 is "no key is left" "NO reservation held" san reservation h1
-is "mkfs needs no --force, and takes the verdict over" "from luna certify.*\[0\]" luna mkfs -y /dev/san/h1
+if [ -n "${SAN_nvme:-}" ]; then
+    is "mkfs refuses the unsafe LUN" "unsafe: restart-keys.*--force.*\[1\]" luna mkfs -y /dev/san/h1
+    is "  but accepts it with --force" "\[0\]" luna mkfs -y --force /dev/san/h1
+else
+    is "mkfs needs no --force, and takes the verdict over" "from luna certify.*\[0\]" luna mkfs -y /dev/san/h1
+fi
 mkdir -p /mnt/h1
 is "the volume is mounted" "\[0\]" luna mount /dev/san/h1 /mnt/h1 --name h1
 is "  and is not tested then, also not with --force" "mounted right now by h1.*\[1\]" luna certify /dev/san/h2 --force --yes
