@@ -12,7 +12,7 @@ use luna_format::cluster::untext;
 use luna_fsck::repair::log::are_journals_clean;
 use luna_fsck::rescue::{self, Remains, Rescue, RescueError, RescueOptions};
 use luna_lun::{LunSpec, Reminder};
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// Interval for reading the heartbeats.
@@ -59,11 +59,7 @@ pub(super) fn refusal(rescue: &Rescue, is_forced: bool) -> Result<Option<String>
     if !std::io::stdin().is_terminal() {
         return Ok(Some(format!("{doubts}. To recover the Luna volume anyway, run 'luna fsck -y --force'")));
     }
-    eprint!("{doubts}. Recover the Luna volume anyway? [y/N] ");
-    std::io::stderr().flush()?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    Ok((!super::is_yes(answer.trim())).then_some(doubts))
+    Ok((!super::user_agrees(&format!("{doubts}. Recover the Luna volume anyway?"))?).then_some(doubts))
 }
 
 /// Writes the rescue. Fails without a write if a host or another repair uses the volume.

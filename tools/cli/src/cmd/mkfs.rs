@@ -20,7 +20,7 @@ use luna_label::luns::{LunsError, VolumeLuns};
 use luna_label::superblock::{self, SuperblockError};
 use luna_lun::{Disk, Lun};
 use std::{
-    io::{IsTerminal, Read, Write},
+    io::{IsTerminal, Read},
     path::Path,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
@@ -273,13 +273,7 @@ fn confirm(args: &MkfsArgs, luns: &str, found: &Contents) -> Result<()> {
         return Ok(());
     }
     let holds = if found.texts.is_empty() { String::new() } else { format!(", which holds {}", found.texts.join(" and ")) };
-    eprint!("Create a file system on {luns} ({}){holds}? [y/N] ", human(found.bytes));
-    std::io::stderr().flush()?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    if !super::is_yes(answer.trim()) {
-        bail!("nothing was written");
-    }
+    ensure!(super::user_agrees(&format!("Create a file system on {luns} ({}){holds}?", human(found.bytes)))?, "nothing was written");
     Ok(())
 }
 

@@ -71,3 +71,11 @@ nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
 pub fn is_yes(answer: &str) -> bool {
     matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes")
 }
+
+/// Asks a question whose default answer is no, and returns whether the user agrees.
+fn user_agrees(question: &str) -> std::io::Result<bool> {
+    eprint!("{question} [y/N] ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    Ok(is_yes(answer.trim()))
+}

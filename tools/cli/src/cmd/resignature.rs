@@ -21,7 +21,7 @@ use luna_lun::span::Span;
 use luna_lun::{Disk, FenceOutcome, LeaseGate, Lun, LunSpec};
 use luna_node::mount::members::{Activity, Members};
 use serde::Serialize;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -196,15 +196,12 @@ fn confirm(args: &ResignatureArgs, names: &str, sb: &Superblock) -> Result<bool>
         return Ok(false);
     }
     let label = sb.label_text();
-    if args.original {
-        eprint!("Declare {names} the original of the volume '{label}'? The previous original must never be mounted again. [y/N] ");
+    let question = if args.original {
+        format!("Declare {names} the original of the volume '{label}'? The previous original must never be mounted again.")
     } else {
-        eprint!("Give the volume '{label}' on {names} a new UUID and label? [y/N] ");
-    }
-    std::io::stderr().flush()?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    ensure!(super::is_yes(answer.trim()), "nothing was written");
+        format!("Give the volume '{label}' on {names} a new UUID and label?")
+    };
+    ensure!(super::user_agrees(&question)?, "nothing was written");
     Ok(true)
 }
 

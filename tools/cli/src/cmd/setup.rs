@@ -200,10 +200,7 @@ fn confirm(args: &SetupArgs) -> Result<()> {
         return Ok(());
     }
     ensure!(std::io::stdin().is_terminal(), "these changes were not made; without a terminal, confirm them with --yes");
-    eprint!("Make these changes? [y/N] ");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    ensure!(super::is_yes(answer.trim()), "these changes were not made");
+    ensure!(super::user_agrees("Make these changes?")?, "these changes were not made");
     Ok(())
 }
 

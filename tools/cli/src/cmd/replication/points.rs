@@ -229,10 +229,7 @@ fn confirm_future_limit(request: &Request, pruning: &Pruning) -> Result<()> {
             prune(&dir, &pruning.before, true).map_or_else(|error| one_line(&error), |pruned| describe_deleted(&pruned.deleted, true));
         eprintln!("{}:\n{preview}", escaped(&dir));
     }
-    eprint!("Delete these recovery points? [y/N] ");
-    let mut answer = String::new();
-    stdin().read_line(&mut answer)?;
-    ensure!(crate::cmd::is_yes(answer.trim()), "nothing was deleted");
+    ensure!(crate::cmd::user_agrees("Delete these recovery points?")?, "nothing was deleted");
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! `luna vm delete`.
 
 use super::volume::Volume;
-use crate::cmd::is_yes;
+use crate::cmd::user_agrees;
 use crate::output::print_json;
 use anyhow::{Context, Result, ensure};
 use luna_client::disks::human_or_unknown;
@@ -99,10 +99,7 @@ impl DeletionJson<'_> {
 
 fn confirm(name: &str) -> Result<()> {
     ensure!(std::io::stdin().is_terminal(), "nothing was deleted; add --yes to delete {name} without a question");
-    eprint!("Delete the VM {name}? [y/N] ");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    ensure!(is_yes(answer.trim()), "nothing was deleted");
+    ensure!(user_agrees(&format!("Delete the VM {name}?"))?, "nothing was deleted");
     Ok(())
 }
 
