@@ -36,11 +36,6 @@ pub fn resend_unanswered(connection: &OwnedFd) -> io::Result<()> {
     Ok(rustix::io::write(connection, header.as_flattened()).map(drop)?)
 }
 
-/// As `uname -r` prints it.
-pub fn kernel_release() -> String {
-    rustix::system::uname().release().to_string_lossy().into_owned()
-}
-
 /// Whether an earlier daemon has read this request.
 pub(super) fn is_resent(request: &Request) -> bool {
     request.request_id().0 & FUSE_UNIQUE_RESEND != 0

@@ -10,8 +10,8 @@ use crate::state::resumption::{NotedLun, REFUSED_FLUSH, Resumption};
 use luna_cluster::Input;
 use luna_control::resume::{ResumeMode, has_resend_fixes, kernel_advice};
 use luna_format::cluster::{FENCE_WATCHDOG, RESUME_KEY};
+use luna_fs::fuse::FuseMount;
 use luna_fs::fuse::restart::SavedSession;
-use luna_fs::fuse::{FuseMount, resend};
 use luna_lun::LunSpec;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -154,7 +154,7 @@ fn find_obstacle(mount: &MountState, can_resend: bool) -> Option<String> {
     if mount.options.read_only {
         return Some("the mount is read-only; unmount the volume and mount it read-write".into());
     }
-    let kernel = resend::kernel_release();
+    let kernel = luna_sys::kernel::release();
     if !can_resend {
         return Some(format!("this kernel cannot resend FUSE requests; {}", kernel_advice(&kernel)));
     }

@@ -361,7 +361,7 @@ fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions)
 fn needs_supervisor(settings: &Settings) -> bool {
     match settings.resume {
         ResumeMode::Off => false,
-        ResumeMode::Auto => !settings.read_only && settings.fence_cmd.is_none() && has_resend_fixes(&luna_node::resend::kernel_release()),
+        ResumeMode::Auto => !settings.read_only && settings.fence_cmd.is_none() && has_resend_fixes(&luna_sys::kernel::release()),
         ResumeMode::On => !settings.read_only,
     }
 }

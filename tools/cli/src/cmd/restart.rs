@@ -142,7 +142,7 @@ fn report_resume(dir: &Path, mode: ResumeMode) -> Result<()> {
             let is_saved = |entry: &FstabEntry| entry.dir == dir && entry.has_option("resume");
             let advice = if fstab::read().unwrap_or_default().iter().any(is_saved) { "" } else { "; add the option to /etc/fstab too" };
             eprintln!("luna: open files other than attached images now survive a daemon crash or an eviction{advice}");
-            if !has_resend_fixes(&luna_node::resend::kernel_release()) {
+            if !has_resend_fixes(&luna_sys::kernel::release()) {
                 eprintln!(
                     "luna: warning: this kernel may lack fixes that resuming needs, and only an unmount turns it off; see 'luna doctor'"
                 );

@@ -57,7 +57,7 @@ impl Protection {
             problem(
                 Kind::JobFailing,
                 why,
-                format!("check the job and its timer; if it has ended for good, run: luna protect {source} --forget"),
+                format!("check the job and its timer; if it has ended for good, run: {}", forget_command(&dir.join(&report.job.source))),
             )
             .affecting(&report.job.source)
         });
