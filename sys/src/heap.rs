@@ -36,11 +36,12 @@ unsafe extern "C" fn __wrap_madvise(address: *mut c_void, len: usize, advice: c_
     }
 }
 
-/// How often [`trim`] is called.
+/// How often [`trim`] is called. Memory that is needed again costs a page fault for each page, so this should not be much shorter.
 pub const TRIM_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the free pages of the calling thread and of exited ones to the system, and takes back the blocks that other threads have freed there. mimalloc does
-/// that by itself only while the thread keeps allocating, and no other thread can do it. So each long-lived thread that sleeps must call this.
+/// Returns the free pages of the calling thread and of exited ones to the system, and takes back the blocks that other threads have freed there.
+/// mimalloc does that by itself only while the thread keeps allocating, and no other thread can do it. So each long-lived thread that sleeps
+/// must call this.
 pub fn trim() {
     // mimalloc ignores the call on a thread that has never allocated.
     drop(std::hint::black_box(Box::new(0_u8)));

@@ -202,7 +202,7 @@ fn settle_if_possible(domain: &Domain, mark: &Mark) -> Result<()> {
     if volume.store.policy()?.is_some() {
         let keeper = volume.keeper()?;
         let mut entry = Entry::lock(&volume, &keeper, &domain.uuid)?;
-        // The service may have settled the end of the run first, but only the hook has the images with which it has ended.
+        // The service may have recorded the stop first, but only the hook knows which images the VM was using when it stopped.
         if mark.has_run && volume.marks.get(&domain.uuid).is_none() {
             entry.note_images(domain, Images::observe)??;
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 const DELAYS: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(1);
 const AFTER_HELP: &str = "\
 The service luna-notify sends a message when 'luna status' has reported a problem for a minute, repeats it daily, and sends another one \
-when the problem has ended. 'luna setup' enables the service. Messages go to the journal, and by sendmail to root; the setting notify of \
+when the problem is resolved. 'luna setup' enables the service. Messages go to the journal, and by sendmail to root; the setting notify of \
 'luna tune' names other addresses or a program.
 
 Examples:

@@ -1,6 +1,6 @@
 //! Decides when a message is due. No I/O.
 //!
-//! Invariant: a problem has ended only if it was absent from complete verdicts. One that cannot be seen during an outage stays open.
+//! Invariant: a problem is resolved only if it was absent from complete verdicts. One that cannot be seen during an outage stays open.
 
 use crate::verdict::{Health, Kind, Problem};
 use luna_client::escape::escaped;
@@ -66,7 +66,7 @@ pub(super) struct Reported {
     affected: BTreeSet<String>,
 }
 
-/// The problems that were reported and have not ended.
+/// The problems that were reported and are not resolved.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Ledger {

@@ -38,7 +38,7 @@ impl Names {
         };
         let mut body = String::new();
         for ended in &news.ended {
-            let _ = writeln!(body, "A problem has ended. It was reported as: {}\n", escaped(&ended.why));
+            let _ = writeln!(body, "A problem is resolved. It was reported as: {}\n", escaped(&ended.why));
         }
         if !news.added.is_empty() {
             let names = Vec::from_iter(news.added.iter().take(MAX_ADDED_NAMES).map(escaped)).join(", ");

@@ -12,7 +12,7 @@ const STALE_KEY_PREFIX: &str = "running";
 /// A new guest would share these with its original. All keys are given without their numbers.
 const HOST_DEVICE_KEYS: [&str; 11] = ["net", "hostpci", "usb", "dev", "mp", "virtiofs", "ivshmem", "parallel", "args", "hookscript", "lxc"];
 const ORIGINAL_ONLY_KEYS: [&str; 4] = ["onboot", "protection", "unused", "template"];
-/// The members of the setting `meta` that identify a guest. The others pin the machine version of Windows.
+/// The members of the setting `meta` that identify a guest. The others determine the machine version of a Windows guest.
 const IDENTITY_MEMBERS: [&str; 2] = ["rtime=", "uid="];
 
 fn key_of(line: &[u8]) -> &str {
