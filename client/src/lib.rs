@@ -4,8 +4,7 @@
 //! |---|---|
 //! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`], [`emulator`] |
 //! | the daemon of a mount | [`daemon`], [`absence`], [`attach`], [`lun_check`], [`looking`], [`refusal`] |
-//! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`rights`], [`temporary`], [`replacement`], [`file_flags`] |
-//! | VMs and their recurring jobs | [`vms`], [`jobs`], [`kubernetes`] |
+//! | files on a volume | [`images`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`rights`], [`temporary`], [`replacement`], [`file_flags`], [`file_locks`] |
 //! | volumes without a mount | [`luns`], [`events`] |
 //! | long operations | [`progress`], [`signals`], [`limited`], [`concurrent`], [`background_scan`] |
 //! | text | [`size`], [`duration`], [`local_time`], [`address`], [`switch`], [`escape`], [`paste`], [`failure`], [`manual`], [`settings`] |
@@ -19,21 +18,18 @@ pub mod attach;
 pub mod background_scan;
 pub mod concurrent;
 pub mod daemon;
-pub mod disks;
 pub mod duration;
 pub mod emulator;
 pub mod escape;
 pub mod events;
 pub mod failure;
 pub mod file_flags;
-mod file_locks;
+pub mod file_locks;
 pub mod fragmentation;
 pub mod fstab;
 pub mod held_locks;
 pub mod hidden_files;
 pub mod images;
-pub mod jobs;
-pub mod kubernetes;
 pub mod limited;
 pub mod local_time;
 pub mod lock_urgency;
@@ -53,14 +49,12 @@ pub mod replacement;
 pub mod rights;
 pub mod runtime_dir;
 pub mod settings;
-mod short_hash;
 pub mod signals;
 pub mod size;
 pub mod snapshots;
 pub mod switch;
 pub mod system;
 pub mod temporary;
-pub mod vms;
 
 // The daemon also quotes names, in the advice that it logs.
 pub use luna_control::paste;

@@ -122,7 +122,8 @@ impl Entry {
         self.classify(self.is_snapshot()?)
     }
 
-    pub(crate) fn classify(&self, is_snapshot: bool) -> Result<Kind> {
+    /// [`Self::kind`], for a caller that knows whether the file is a snapshot.
+    pub fn classify(&self, is_snapshot: bool) -> Result<Kind> {
         Ok(if let Some(temporary) = Temporary::of(self.name()) {
             Kind::Temporary(temporary)
         } else if is_snapshot {

@@ -8,19 +8,13 @@
 //! - The attributes of a file are read only when a rule needs them, because that takes the file's lock from the host that runs its VM.
 
 mod backing;
-pub mod defect;
 mod entry;
-pub mod links;
 pub mod lost_writes;
 mod policy;
 mod references;
-pub mod restore_marks;
-pub mod test_copies;
-pub mod vm;
 
 pub use backing::{backing_file, rebased_header};
 pub use entry::{Auxiliary, Entry, IMAGE_EXTENSIONS, Kind, has_image_extension, is_auxiliary, is_medium, is_temporary};
 pub use luna_format::image::MIN_IMAGE_BYTES;
 pub use policy::{Listing, Policy};
-pub(crate) use references::references_as;
-pub use references::{Format, HEAD_BYTES, Reference, VmdkName, data_files, references, references_in, vmdk_names};
+pub use references::{Format, HEAD_BYTES, Reference, VmdkName, data_files, references, references_as, references_in, vmdk_names};

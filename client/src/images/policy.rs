@@ -47,7 +47,8 @@ impl Policy {
         }
     }
 
-    pub(crate) fn ignores(self, path: &Path) -> bool {
+    /// Whether the feature passes over this file or directory because it is hidden.
+    pub fn ignores(self, path: &Path) -> bool {
         matches!(self, Self::Schedule | Self::Replication) && path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
     }
 

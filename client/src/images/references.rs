@@ -89,7 +89,7 @@ pub fn data_files(image: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// What the header of an image of this format names.
-pub(crate) fn references_as(image: &Path, format: Format) -> Result<Vec<Reference>> {
+pub fn references_as(image: &Path, format: Format) -> Result<Vec<Reference>> {
     let head_bytes = match format {
         Format::Raw => return Ok(Vec::new()),
         Format::Qcow2 => QCOW2_HEAD_BYTES,

@@ -20,7 +20,7 @@ pub const SCHEDULE_MARK: &str = "user.luna.schedule";
 /// The file system of this file does not know an attribute, usually because it is not Luna.
 #[derive(Debug, thiserror::Error)]
 #[error("{} is not a file on a Luna mount", escaped(.0))]
-pub(crate) struct UnknownAttribute(PathBuf);
+pub struct UnknownAttribute(PathBuf);
 
 /// The daemon has refused a command, and has changed nothing, because an image is open or attached.
 #[derive(Debug, thiserror::Error)]

@@ -90,7 +90,7 @@ impl SnapshotId {
 
     /// Its name in the directory of its image.
     pub(crate) fn file_name(&self) -> String {
-        format!("{}@{}", luna_client::kubernetes::IMAGE_NAME, self.name)
+        format!("{}@{}", luna_inventory::kubernetes::IMAGE_NAME, self.name)
     }
 }
 

@@ -1,9 +1,9 @@
 //! What `luna protect` does for an image that is about to move. Its policies and jobs go by paths.
 
 use anyhow::{Result, ensure};
-use luna_client::jobs::{JobKind, JobStore, Record, StoreLock, Trouble};
 use luna_client::local_time::now_ms;
-use luna_client::vms::POLICIES_FILE;
+use luna_inventory::jobs::{JobKind, JobStore, Record, StoreLock, Trouble};
+use luna_inventory::vms::POLICIES_FILE;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::path::{Path, PathBuf};

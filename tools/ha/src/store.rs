@@ -11,10 +11,10 @@
 use crate::fixed_file::{self, Content, FixedFile};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::jobs::JobStore;
 use luna_client::paste;
 use luna_control::Status;
 use luna_ha_core::{Capacity, Cluster, Record};
+use luna_inventory::jobs::JobStore;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, DirEntry, File};

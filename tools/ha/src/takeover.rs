@@ -6,8 +6,8 @@
 
 use crate::store::Survey;
 use crate::volume::{self, Volume};
-use luna_client::jobs::JobStore;
 use luna_ha_core::Record;
+use luna_inventory::jobs::JobStore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;

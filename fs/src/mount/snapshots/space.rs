@@ -124,7 +124,7 @@ impl<'a> Counter<'a> {
         })
     }
 
-    /// The question is `shape`, `chain`, or the `own_from` for which a sweep is counted. `luna_client::disks` reads the JSON.
+    /// The question is `shape`, `chain`, or the `own_from` for which a sweep is counted. `luna_inventory::disks` reads the JSON.
     fn describe_relative(&self, file: Ino, request: &str) -> Result<String, FsError> {
         let [ancestors, step, question] = request.split(':').collect::<Vec<_>>()[..] else { return Err(INVALID_NAME) };
         let ino = self.relative(file, ancestors.parse().map_err(|_| INVALID_NAME)?, step)?;

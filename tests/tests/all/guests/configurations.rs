@@ -2,8 +2,8 @@
 
 use super::platform::{VM, VM_CONFIGURATION, domain, host, volume};
 use anyhow::ensure;
-use luna_client::jobs::JobStore;
 use luna_guests::{Host, Interest, Request};
+use luna_inventory::jobs::JobStore;
 use luna_tests::Result;
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, symlink};

@@ -285,7 +285,7 @@ fn the_firmware_history_of_an_earlier_version_moves_into_the_store() -> Result {
     let lab = Lab::new("vm-earlier-store", 1)?;
     let host = Platform::new(&lab, "host")?;
     set_generation(&lab, &host, 1)?;
-    let earlier = lab.path(format!(".luna-protect/firmware/web.{}", luna_client::jobs::short_hash(&["images/web.xml"])));
+    let earlier = lab.path(format!(".luna-protect/firmware/web.{}", luna_inventory::jobs::short_hash(&["images/web.xml"])));
     fs::create_dir_all(&earlier)?;
     fs::write(earlier.join("nvram.0123456789abcdef"), "the real keys")?;
     let index = r#"{"nvram":[{"file":"nvram.0123456789abcdef","origin":{"host":"lost","instance":"1-1"},"replacement":null}]}"#;

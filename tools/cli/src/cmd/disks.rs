@@ -1,24 +1,24 @@
 //! `luna disks`: the disk images of a volume with their writers, I/O rates and space usage, or their snapshots.
-//! [`luna_client::disks`] collects them.
+//! [`luna_inventory::disks`] collects them.
 
 use crate::cmd::patience::Patience;
 use crate::output::print_json;
 use crate::output::table::{self, fitted, left, right};
 use anyhow::{Context, Result, bail};
-use luna_client::disks::{Disk, Snapshot, add_traffic, all_disks, all_snapshots, deleted, disks_in_use, human_or_unknown, one_disk};
 use luna_client::duration;
 use luna_client::escape::escaped;
 use luna_client::images::Policy;
-use luna_client::jobs::JobStore;
 use luna_client::local_time;
 use luna_client::lun_check::require_lun;
 use luna_client::size::human;
 use luna_client::snapshots::users;
-use luna_client::vms::selection::{is_plain_word, require_unambiguous_path};
 use luna_client::{daemon, looking, mounts};
 use luna_control::disks::{OpenDisk, Openers};
 use luna_control::state::MemberState;
 use luna_control::status::{Member, Status};
+use luna_inventory::disks::{Disk, Snapshot, add_traffic, all_disks, all_snapshots, deleted, disks_in_use, human_or_unknown, one_disk};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vms::selection::{is_plain_word, require_unambiguous_path};
 use luna_protect::overview::images_of;
 use serde::Serialize;
 use std::path::{Path, PathBuf};

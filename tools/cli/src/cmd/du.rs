@@ -3,7 +3,6 @@
 use crate::output::print_json;
 use crate::output::table::{self, fitted, right};
 use anyhow::{Context, Result, ensure};
-use luna_client::disks::{STILL_FREEING, SpaceReader, human_or_unknown, reclaimable_bytes};
 use luna_client::escape::{escaped, lossy_path};
 use luna_client::fragmentation::{requests_per_mib, survey};
 use luna_client::lun_check::require_lun_of;
@@ -11,6 +10,7 @@ use luna_client::size::human;
 use luna_client::snapshots::names::possible_images;
 use luna_client::{daemon, mounts};
 use luna_format::attribute::Fragmentation;
+use luna_inventory::disks::{STILL_FREEING, SpaceReader, human_or_unknown, reclaimable_bytes};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -8,7 +8,6 @@ use crate::output::print_json;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use luna_client::escape::escaped;
-use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun;
 use luna_client::luns::find;
 use luna_client::settings::{FENCES, in_words};
@@ -20,6 +19,7 @@ use luna_control::{
 };
 use luna_format::cluster::{DEFAULT_RETENTION_SECONDS, FENCE_EXACT, MAX_RETENTION_SECONDS, RETENTION_KEY, Settings};
 use luna_health::settings::{Monitoring, Recipient};
+use luna_inventory::jobs::JobStore;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

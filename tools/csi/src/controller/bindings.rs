@@ -12,7 +12,7 @@ use crate::placement;
 use crate::store::Store;
 use anyhow::{Context, Result};
 use luna_client::failure::one_line;
-use luna_client::kubernetes::{IMAGE_NAME, PROVISIONED_PREFIX, Record};
+use luna_inventory::kubernetes::{IMAGE_NAME, PROVISIONED_PREFIX, Record};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -12,11 +12,11 @@ use crate::parameters::{ObjectName, Parameters};
 use crate::protocol::controller::{ContentSource, CreateVolumeRequest, CreateVolumeResponse, Volume};
 use crate::store::{Store, only_label};
 use anyhow::{Context, Result, bail, ensure};
-use luna_client::kubernetes::{IMAGE_NAME, Record};
 use luna_client::local_time::now_ms;
 use luna_client::qos::limit_of;
 use luna_client::snapshots::new_file::NewKind;
 use luna_format::attribute::{LIMIT, Limit, SHARED};
+use luna_inventory::kubernetes::{IMAGE_NAME, Record};
 use rustix::fs::{XattrFlags, fsetxattr};
 use std::path::{Path, PathBuf};
 

@@ -11,12 +11,12 @@ use crate::store::{Store, regular_file};
 use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
 use luna_client::held_locks;
-use luna_client::jobs::JobStore;
-use luna_client::kubernetes::{IMAGE_NAME, is_move};
 use luna_client::snapshots::attribute::SCHEDULE_MARK;
 use luna_client::snapshots::names::is_snapshot_beside;
 use luna_client::snapshots::new_file::remove_left;
 use luna_client::snapshots::users;
+use luna_inventory::jobs::JobStore;
+use luna_inventory::kubernetes::{IMAGE_NAME, is_move};
 use rustix::io::Errno;
 use std::path::Path;
 

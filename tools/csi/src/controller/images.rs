@@ -14,7 +14,7 @@ use crate::store::{Store, only_label};
 use anyhow::{Context, Result, ensure};
 use luna_client::failure::one_line;
 use luna_client::held_locks;
-use luna_client::kubernetes::Record;
+use luna_inventory::kubernetes::Record;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 

@@ -13,11 +13,11 @@ use crate::store::{Store, labels, regular_file, subdirectories};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::concurrent;
 use luna_client::escape::escaped;
-use luna_client::kubernetes::{IMAGE_NAME, Record};
 use luna_client::local_time::now_ms;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::new_file::NewKind;
+use luna_inventory::kubernetes::{IMAGE_NAME, Record};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 

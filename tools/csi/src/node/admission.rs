@@ -17,9 +17,9 @@ use crate::parameters::Parameters;
 use crate::protocol::node::PublishRequest;
 use anyhow::{Result, ensure};
 use luna_client::attach::Image;
-use luna_client::kubernetes::HOLDER_PREFIX;
 use luna_control::command::{AttachOptions, LockMode};
 use luna_control::status::AttachedDisk;
+use luna_inventory::kubernetes::HOLDER_PREFIX;
 
 /// KubeVirt sets this label on the target pod of a live migration, and on its hotplug pods.
 const MIGRATION_LABEL: &str = "kubevirt.io/migrationJobUID";

@@ -7,7 +7,7 @@ use crate::error::coded;
 use crate::id::is_plain;
 use crate::parameters::{ObjectName, RESERVED_PREFIX};
 use anyhow::{Context, Result, ensure};
-use luna_client::kubernetes::HOLDER_PREFIX;
+use luna_inventory::kubernetes::HOLDER_PREFIX;
 use std::collections::BTreeMap;
 use std::fmt;
 

@@ -1,7 +1,7 @@
 //! Lets an unmount wait until the service has finished a round, during which it may have files open.
 
 use crate::marks;
-use luna_client::jobs::short_hash;
+use luna_inventory::jobs::short_hash;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

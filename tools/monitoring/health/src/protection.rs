@@ -4,8 +4,8 @@
 
 use crate::verdict::{Health, Kind, Problem};
 use luna_client::escape::escaped;
-use luna_client::jobs::{JobKind, forget_command};
 use luna_client::paste;
+use luna_inventory::jobs::{JobKind, forget_command};
 use luna_protect::report::{JobReport, Report, State, VmReport};
 use serde::Serialize;
 use std::path::Path;

@@ -5,10 +5,10 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::jobs::JobStore;
 use luna_client::replacement::{Durability, LockCheck, Replacement};
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::names::dir_of;
+use luna_inventory::jobs::JobStore;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::fmt;
 use std::fs::{self, DirBuilder};

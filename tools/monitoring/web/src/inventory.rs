@@ -1,13 +1,13 @@
 //! The images of a volume with their snapshots and ancestors. Reading them blocks while the LUN is unreachable, so only a probe does it.
 
 use anyhow::Result;
-use luna_client::disks::{self, Disk, SpaceReader};
 use luna_client::escape::escaped;
 use luna_client::fragmentation::{requests_per_mib, survey_part};
 use luna_client::images::Policy;
-use luna_client::images::vm::FileId;
 use luna_client::mounts::Mount;
 use luna_client::{daemon, qos};
+use luna_inventory::disks::{self, Disk, SpaceReader};
+use luna_inventory::vm_files::FileId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -7,10 +7,10 @@ use crate::host::{Host, entries, read_file};
 use crate::libvirt;
 use crate::platforms::Volume;
 use crate::proxmox::{self, Storages};
-use luna_client::images::defect::{Cause, Defect, NamedDisk};
 use luna_client::mounts;
 use luna_client::snapshots::names::dir_of;
-use luna_client::vms::Place;
+use luna_inventory::defect::{Cause, Defect, NamedDisk};
+use luna_inventory::vms::Place;
 use std::path::{Path, PathBuf};
 
 impl Host {

@@ -4,9 +4,9 @@ use crate::firmware::Firmware;
 use crate::guest::{Disk, Guest, GuestId, Medium};
 use crate::placement::{self, Interest, disk_directories};
 use crate::platforms::Volume;
-use luna_client::jobs::JobStore;
-use luna_client::vms::description::{DescribedDisk, DescribedMedium, Layer};
-use luna_client::vms::{Description, GuestNumber, Place};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vms::description::{DescribedDisk, DescribedMedium, Layer};
+use luna_inventory::vms::{Description, GuestNumber, Place};
 use std::path::{Path, PathBuf};
 
 /// The snapshots of still earlier overlays of a disk are reported as leftovers.

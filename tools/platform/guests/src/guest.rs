@@ -2,7 +2,7 @@
 
 use crate::traits::Traits;
 use luna_client::images::Format;
-use luna_client::vms::description::Layer;
+use luna_inventory::vms::description::Layer;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -6,12 +6,12 @@ use crate::libvirt::View;
 use crate::owners::census::{Census, Extent};
 use crate::platforms::{self, Volume};
 use anyhow::{Result, bail};
-use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
-use luna_client::vms::Catalog;
-use luna_client::vms::description::{DescribedDisk, Description, Layer};
-use luna_client::vms::overlays::{Dependents, overlays_beside};
 use luna_client::{escape::escaped, paste};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vms::Catalog;
+use luna_inventory::vms::description::{DescribedDisk, Description, Layer};
+use luna_inventory::vms::overlays::{Dependents, overlays_beside};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,16 @@
 //! The guests of Proxmox VE and libvirt: saves their definitions on a volume, recovers them, and freezes their file systems.
 //!
+//! | subject | modules |
+//! |---|---|
+//! | the platforms on this host | `host`, `platforms`, `libvirt`, `pools`, `proxmox`, [`storage_config`] |
+//! | what a definition says | `guest`, `elements`, `traits`, `firmware`, `requirements`, `configurations` |
+//! | its description for the inventory | `drafts`, `placement`, `sharing`, `naming`, `saving` |
+//! | which guest a copy belongs to | [`owners`], `identities` |
+//! | the history of definitions and firmware state | `store` |
+//! | snapshots, clones, deletions and recoveries | [`recovery`] |
+//! | the domains that HA starts | [`domains`] |
+//! | consistent snapshots | `freezing`, `agent`, [`watchdog`] |
+//!
 //! Invariant: only a recovery or a failover acts on a saved definition. What is described, copied from the host and frozen follows from the platform's own
 //! files, because others than root may be able to write to the directory of a VM.
 #![forbid(unsafe_code)]
@@ -34,8 +45,8 @@ pub use drafts::Request;
 pub use freezing::Frozen;
 pub use host::{Host, LOCAL_URI, virsh_of_user};
 pub use identities::Superseded;
-use luna_client::images::defect::Defect;
-use luna_client::images::vm::{Role, VmFiles};
+use luna_inventory::defect::Defect;
+use luna_inventory::vm_files::{Role, VmFiles};
 pub use placement::Interest;
 use std::path::{Path, PathBuf};
 pub use store::hosts::Hosts;

@@ -9,7 +9,7 @@ use crate::requirements;
 use crate::traits::{Activity, PoolVolume, Traits};
 use anyhow::{Context, Result, ensure};
 use luna_client::images::{Format, is_medium};
-use luna_client::vms::description::Layer;
+use luna_inventory::vms::description::Layer;
 use roxmltree::{Document, Node};
 use std::fs;
 use std::path::PathBuf;

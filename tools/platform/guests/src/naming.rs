@@ -7,9 +7,9 @@ use crate::owners::census::{Census, Extent, Preview};
 use crate::platforms::{self, Volume};
 use anyhow::Result;
 use luna_client::failure::one_line;
-use luna_client::jobs::JobStore;
 use luna_client::progress;
-use luna_client::vms::{Catalog, Description, GuestNumber};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vms::{Catalog, Description, GuestNumber};
 
 impl Host {
     /// The guests as this host has defined them, followed by the saved descriptions. Either may be the more recent, so a guest can appear

@@ -5,7 +5,7 @@
 
 use crate::platforms::Volume;
 use luna_client::images::{Entry, Kind, Policy, is_medium};
-use luna_client::vms::Description;
+use luna_inventory::vms::Description;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

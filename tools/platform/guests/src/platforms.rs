@@ -7,8 +7,8 @@ use crate::proxmox;
 use anyhow::Result;
 use luna_client::daemon;
 use luna_client::mounts::Mount;
-use luna_client::vms::description::Layer;
-use luna_client::vms::{Inventory, Place, Resolved, Resolver};
+use luna_inventory::vms::description::Layer;
+use luna_inventory::vms::{Inventory, Place, Resolved, Resolver};
 use std::path::{Path, PathBuf};
 
 /// The guests that this host knows, sorted, or `only` one of them. What cannot be read is added to `errors`.

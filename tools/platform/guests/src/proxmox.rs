@@ -6,7 +6,7 @@ use crate::storage_config::{self, Section};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::images::{Format, is_medium};
-use luna_client::vms::description::FIREWALL_SUFFIX;
+use luna_inventory::vms::description::FIREWALL_SUFFIX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

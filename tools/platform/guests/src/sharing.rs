@@ -1,6 +1,6 @@
 //! Decides which of several guests with the same image leave it to another one. A rescue VM must not take over the history of a disk.
 
-use luna_client::vms::Description;
+use luna_inventory::vms::Description;
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
@@ -35,7 +35,7 @@ pub(crate) fn assign_borrowed(guests: &mut [Description], previous: &[Descriptio
 mod tests {
     use super::*;
     use luna_client::images::Format;
-    use luna_client::vms::description::{DescribedDisk, Layer};
+    use luna_inventory::vms::description::{DescribedDisk, Layer};
 
     #[test]
     fn a_disk_stays_with_its_first_guest_while_that_is_defined() {

@@ -81,7 +81,7 @@ fn is_requested(record: &Record) -> bool {
 
 /// What a service has seen of a host.
 #[derive(Debug)]
-struct Sighting {
+struct SeenHeartbeat {
     heartbeat_ms: u64,
     /// The age of that heartbeat when the service last saw the host as a member.
     silent_ms: u64,
@@ -101,7 +101,7 @@ pub struct Scheduler {
     joined_ms: Option<u64>,
     renewed_ms: Option<u64>,
     limits: Limits,
-    sightings: BTreeMap<String, Sighting>,
+    sightings: BTreeMap<String, SeenHeartbeat>,
     waits: BTreeMap<String, Wait>,
 }
 
@@ -115,7 +115,7 @@ impl Scheduler {
         self.limits = limits;
         for peer in peers {
             if let Some(silent_ms) = peer.silent_ms {
-                self.sightings.insert(peer.name.clone(), Sighting { heartbeat_ms: monotonic_ms.saturating_sub(silent_ms), silent_ms });
+                self.sightings.insert(peer.name.clone(), SeenHeartbeat { heartbeat_ms: monotonic_ms.saturating_sub(silent_ms), silent_ms });
             }
         }
         let is_justified = has_work && Rule::IgnoreBystander.applies();
@@ -140,7 +140,7 @@ impl Scheduler {
     /// This only spares them a restart. Safety does not depend on it: a host that resumes later finds their images used, and its
     /// entries gone. So a host that was seen to be merely silent gets no more time than any other. A service that was busy at the
     /// eviction cannot tell, and assumes a crash of the daemon.
-    fn resume_grace_ms(&self, sighting: &Sighting) -> u64 {
+    fn resume_grace_ms(&self, sighting: &SeenHeartbeat) -> u64 {
         let rejoin_ms = self.limits.fencing_ms + REJOIN_MS;
         let may_have_crashed = sighting.silent_ms < MAX_CRASH_NOTICE_MS;
         match self.limits.quick_restart_ms {

@@ -1,6 +1,6 @@
 //! What the planner knows. All paths are those of this host, without symbolic links.
 
-use luna_client::vms::GuestNumber;
+use luna_inventory::vms::GuestNumber;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -56,13 +56,13 @@ pub struct Request {
 
 impl Request {
     /// Whether the guest will have the definition of the copy. `present` is that guest as it is now.
-    pub fn defines(&self, definition: &Definition, present: Option<&Guest>) -> bool {
+    pub fn defines(&self, definition: &Definition, present: Option<&PresentGuest>) -> bool {
         let is_needed = definition.supersedes_broken_one || present.is_none_or(|guest| !guest.is_here);
         self.registers && (self.replaces || is_needed)
     }
 
     /// A guest that has been renamed or defined anew keeps its name and its UUID, unless the copy is the more recent.
-    pub fn identity<'a>(&self, definition: &'a Definition, present: Option<&'a Guest>) -> &'a Identity {
+    pub fn identity<'a>(&self, definition: &'a Definition, present: Option<&'a PresentGuest>) -> &'a Identity {
         present.filter(|guest| guest.is_here || self.kind != Kind::Failover).map_or(&definition.identity, |guest| &guest.identity)
     }
 }
@@ -190,7 +190,7 @@ pub enum PlatformRecord {
 
 /// A guest as it is now.
 #[derive(Clone, Debug, Default)]
-pub struct Guest {
+pub struct PresentGuest {
     /// What it is called.
     pub identity: Identity,
     /// The name that a guest of Proxmox VE has beside its ID.
@@ -223,7 +223,7 @@ pub struct Guest {
     pub is_recovered_too: bool,
 }
 
-impl Guest {
+impl PresentGuest {
     /// Whether any platform could start it. Its description on the volume outlives that.
     pub fn is_defined(&self) -> bool {
         self.is_here || !self.other_hosts.is_empty() || self.running_on.is_some()
@@ -296,5 +296,5 @@ pub struct Facts {
     /// A single disk has none, and a directory that once counted as one VM can have several.
     pub definitions: Vec<Definition>,
     /// At least those that have anything in common with the copy.
-    pub guests: Vec<Guest>,
+    pub guests: Vec<PresentGuest>,
 }

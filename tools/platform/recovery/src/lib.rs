@@ -18,8 +18,8 @@ mod sentences;
 mod tests;
 
 pub use facts::{
-    Definition, Disk, Facts, File, Firmware, Guest, Identity, Kind, Overlay, Overrides, Platform, PlatformRecord, Presence, Reference,
-    Request, Role, SavedMemory,
+    Definition, Disk, Facts, File, Firmware, Identity, Kind, Overlay, Overrides, Platform, PlatformRecord, Presence, PresentGuest,
+    Reference, Request, Role, SavedMemory,
 };
 pub use outcome::{Action, Cause, Note, Plan, Refusal, Standing, Step};
 pub use planner::{find_subject, plan};

@@ -1,6 +1,8 @@
 //! The rules of a recovery. The *subject* of a definition is the guest that it belongs to, as that guest is now.
 
-use crate::facts::{Definition, Disk, Facts, File, Guest, Identity, Kind, Platform, PlatformRecord, Presence, Request, Role, SavedMemory};
+use crate::facts::{
+    Definition, Disk, Facts, File, Identity, Kind, Platform, PlatformRecord, Presence, PresentGuest, Request, Role, SavedMemory,
+};
 use crate::outcome::{Action, Cause, Note, Plan, Refusal, Standing, Step};
 use std::path::{Path, PathBuf};
 
@@ -17,7 +19,7 @@ pub(crate) enum Rule {
 }
 
 /// The position of the guest to which a definition belongs.
-pub fn find_subject(definition: &Definition, guests: &[Guest]) -> Option<usize> {
+pub fn find_subject(definition: &Definition, guests: &[PresentGuest]) -> Option<usize> {
     let number = definition.owner?;
     // A guest that has moved to the other platform cannot take its former definition.
     guests.iter().position(|guest| guest.owner == Some(number) && guest.identity.platform == definition.identity.platform)
@@ -47,7 +49,7 @@ struct Planner<'a> {
     plan: Plan,
 }
 
-fn name_of(guest: &Guest) -> String {
+fn name_of(guest: &PresentGuest) -> String {
     guest.identity.name.clone()
 }
 
@@ -94,22 +96,22 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    fn subject(&self, definition: usize) -> Option<&'a Guest> {
+    fn subject(&self, definition: usize) -> Option<&'a PresentGuest> {
         self.subjects[definition].map(|index| &self.facts.guests[index])
     }
 
-    fn all_subjects(&self) -> impl Iterator<Item = &'a Guest> {
+    fn all_subjects(&self) -> impl Iterator<Item = &'a PresentGuest> {
         (0..self.subjects.len()).filter_map(|definition| self.subject(definition))
     }
 
     /// The guests that some platform could start, apart from the subjects.
-    fn others(&self) -> impl Iterator<Item = &'a Guest> {
+    fn others(&self) -> impl Iterator<Item = &'a PresentGuest> {
         let guests = self.facts.guests.iter().enumerate();
         guests.filter(|(index, guest)| guest.is_defined() && !self.subjects.contains(&Some(*index))).map(|(_, guest)| guest)
     }
 
     /// The guests that the command must not change.
-    fn bystanders(&self) -> impl Iterator<Item = &'a Guest> {
+    fn bystanders(&self) -> impl Iterator<Item = &'a PresentGuest> {
         self.others().filter(|guest| !guest.is_recovered_too)
     }
 
@@ -125,7 +127,7 @@ impl<'a> Planner<'a> {
         self.request.identity(&self.definitions[definition], self.subject(definition))
     }
 
-    fn rival(&self, definition: usize) -> Option<&'a Guest> {
+    fn rival(&self, definition: usize) -> Option<&'a PresentGuest> {
         self.others().find(|guest| guest.is_here && guest.identity.has_name_of(self.identity(definition)))
     }
 
@@ -218,7 +220,7 @@ impl<'a> Planner<'a> {
         if file.presence != Presence::Different || overrides.overwrites_shared || !disk.is_some_and(|disk| self.is_shared(file, disk)) {
             return false;
         }
-        let sharers: Vec<&Guest> = self.others().filter(|guest| guest.writes(&file.path)).collect();
+        let sharers: Vec<&PresentGuest> = self.others().filter(|guest| guest.writes(&file.path)).collect();
         let is_kept = match (self.request.kind, file.role) {
             // Only this set brings the other site's writes.
             (Kind::Failover, _) => overrides.keeps_shared,
@@ -247,9 +249,9 @@ impl<'a> Planner<'a> {
         let guests = &self.facts.guests;
         let path = file.path.clone();
         let at_risk = file.overlays.iter().find(|overlay| {
-            let is_used = |guest: &Guest| guest.uses(&overlay.path);
+            let is_used = |guest: &PresentGuest| guest.uses(&overlay.path);
             // What a block commit or an earlier recovery has left behind is invalid already.
-            let is_certain = |guest: &Guest| overlay.is_outdated || guest.other_hosts.is_empty();
+            let is_certain = |guest: &PresentGuest| overlay.is_outdated || guest.other_hosts.is_empty();
             let is_abandoned = guests.iter().any(|guest| guest.writes(&path) && is_certain(guest));
             let is_recovered = self.all_subjects().any(is_used) || guests.iter().any(|guest| guest.is_recovered_too && is_used(guest));
             self.bystanders().any(is_used) || !(is_abandoned || is_recovered)
@@ -384,7 +386,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns whether the present definition leads to the restored disks.
-    fn compare_disks(&mut self, definition: &Definition, present: &Guest, defines: bool) -> Result<bool, Cause> {
+    fn compare_disks(&mut self, definition: &Definition, present: &PresentGuest, defines: bool) -> Result<bool, Cause> {
         let guest = name_of(present);
         let is_in_copy = |disk: &Disk| definition.disks.iter().any(|own| own.path == disk.path);
         let newer = present.disks.iter().filter(|disk| !is_in_copy(disk)).map(|disk| disk.path.clone());
@@ -459,7 +461,7 @@ impl<'a> Planner<'a> {
     }
 
     /// A snapshot from before the copy has its data in the copy. No checkpoint survives, because its bitmap is set back with its disk.
-    fn note_stale_records(&mut self, guest: &Guest) {
+    fn note_stale_records(&mut self, guest: &PresentGuest) {
         let is_stale = |record: &&PlatformRecord| !matches!(record, PlatformRecord::Snapshot(_, time) if *time < self.facts.time_seconds);
         let note = |record: &PlatformRecord| Note::StaleRecord { guest: guest.identity.clone(), record: record.clone() };
         self.plan.notes.extend(guest.records.iter().filter(is_stale).map(note));

@@ -7,10 +7,10 @@ use super::repository::Repository;
 use super::set::{BackupSet, Placement};
 use anyhow::Result;
 use luna_client::failure::one_line;
-use luna_client::images::vm::Role;
-use luna_client::jobs::JobStore;
 use luna_client::local_time::from_unix_ms;
 use luna_client::progress;
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vm_files::Role;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,7 @@
 
 use super::manifest::DAY_MS;
 use super::set::BackupSet;
-use luna_client::jobs::short_hash;
+use luna_inventory::jobs::short_hash;
 
 /// After a longer outage, the days of many VMs have passed. They wait for their next ones.
 const MAX_GAP_DAYS: i64 = 2;

@@ -6,7 +6,7 @@
 use super::holds;
 use super::manifest::{DAY_MS, Manifest, time_in_name};
 use super::set::BackupSet;
-use luna_client::jobs::Record;
+use luna_inventory::jobs::Record;
 use std::collections::BTreeSet;
 
 /// The times of those of the backups whose files all exist.

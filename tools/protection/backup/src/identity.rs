@@ -11,10 +11,10 @@ use super::share_files;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::jobs::{Job, JobStore, Record};
 use luna_client::lun_check::require_lun;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::{mounts, progress};
+use luna_inventory::jobs::{Job, JobStore, Record};
 
 const ID_PREFIX: &str = "Repository ID: ";
 

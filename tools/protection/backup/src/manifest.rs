@@ -3,12 +3,12 @@
 use super::settings::{FileSettings, QuotaLimits};
 use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
-use luna_client::images::links;
-use luna_client::images::vm::{FileId, Role, Usage};
 use luna_client::rights::Rights;
-use luna_client::vms::GuestNumber;
-use luna_client::vms::description::DESCRIPTION_SUFFIX;
 use luna_guests::owners::Sighting;
+use luna_inventory::links;
+use luna_inventory::vm_files::{FileId, Role, Usage};
+use luna_inventory::vms::GuestNumber;
+use luna_inventory::vms::description::DESCRIPTION_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};

@@ -5,9 +5,9 @@
 use super::manifest::{GuestFacts, Manifest};
 use super::set::BackupSet;
 use anyhow::Result;
-use luna_client::vms::GuestNumber;
 use luna_export::Reader;
 use luna_guests::owners::{Kind, Sighting, owners_of, sighting_in};
+use luna_inventory::vms::GuestNumber;
 use std::collections::{BTreeMap, BTreeSet};
 
 const MAX_DEFINITION_BYTES: u64 = 1 << 20;

@@ -6,10 +6,10 @@ use super::manifest::Manifest;
 use super::mounted::Mounted;
 use super::set::{BackupSet, DAMAGED_SUFFIX, names_in};
 use anyhow::{Context, Result};
-use luna_client::jobs::{JobKind, JobStore, Record};
 use luna_client::lun_check::require_lun;
 use luna_client::mounts::Mount;
 use luna_client::replacement::sync_directory;
+use luna_inventory::jobs::{JobKind, JobStore, Record};
 use std::fs::{self, File};
 use std::path::Path;
 

@@ -5,7 +5,7 @@
 //! - The newest good backup of each disk stays, even after the disk has left the VM. So does the newest backup that lacks no file.
 
 use super::manifest::{DAY_MS, Manifest};
-use luna_client::images::vm::Role;
+use luna_inventory::vm_files::Role;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Of the disks that have had one path, only the last ones keep a backup. An overlay that is recreated daily would otherwise keep all.

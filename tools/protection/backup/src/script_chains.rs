@@ -4,9 +4,9 @@ use super::manifest::{Export, FORMAT, Manifest, SavedFile};
 use anyhow::{Context, Result};
 use jiff::{civil::DateTime, tz::Offset};
 use luna_client::escape::escaped;
-use luna_client::images::vm::{FileId, Role};
 use luna_client::rights::{PRIVATE_MODE, Rights};
 use luna_client::snapshots::create::TIME_FORMAT;
+use luna_inventory::vm_files::{FileId, Role};
 use std::collections::BTreeSet;
 use std::path::Path;
 

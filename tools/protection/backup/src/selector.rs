@@ -15,13 +15,13 @@ use super::set::{BackupSet, Placement, Specified};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::images::vm::Role;
-use luna_client::jobs::JobStore;
-use luna_client::kubernetes::Location;
 use luna_client::snapshots::attribute::volume_of;
-use luna_client::vms::Description;
-use luna_client::vms::selection::{Candidate, Reach, Reading, VmSelector};
 use luna_client::{paste, progress};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::kubernetes::Location;
+use luna_inventory::vm_files::Role;
+use luna_inventory::vms::Description;
+use luna_inventory::vms::selection::{Candidate, Reach, Reading, VmSelector};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

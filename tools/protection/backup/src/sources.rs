@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
-use luna_client::images::vm::VmFiles;
-use luna_client::jobs::{JobKind, JobStore, Record};
-use luna_client::vms::Inventory;
+use luna_inventory::jobs::{JobKind, JobStore, Record};
+use luna_inventory::vm_files::VmFiles;
+use luna_inventory::vms::Inventory;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 

@@ -9,9 +9,9 @@ use super::{qemu_img, share_files};
 use anyhow::{Context, Result, anyhow, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::jobs::Record;
 use luna_client::local_time::now_ms;
 use luna_client::progress::{self, Progress};
+use luna_inventory::jobs::Record;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 

@@ -13,13 +13,13 @@ use fuser::{
 };
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::images::vm::Role;
 use luna_client::images::{HEAD_BYTES, rebased_header};
 use luna_client::rights::{Rights, gates_of, qemu_user};
 use luna_client::snapshots::names::dir_of;
 use luna_client::{progress, signals};
 use luna_export::Reader;
 use luna_guests::recovery::{Recovery, Site};
+use luna_inventory::vm_files::Role;
 use luna_recovery::{Kind, Presence, Step};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

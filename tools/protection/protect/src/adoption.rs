@@ -7,9 +7,9 @@ use super::policy::Policies;
 use anyhow::{Context, Result};
 use luna_backup::catalog::Catalog;
 use luna_backup::mounted::Mounted;
-use luna_client::jobs::JobStore;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::{paste, progress};
+use luna_inventory::jobs::JobStore;
 use std::path::{Component, Path};
 
 /// Does nothing if the volume has policies, or is the one that the backups come from.

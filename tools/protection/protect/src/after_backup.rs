@@ -13,11 +13,11 @@ use anyhow::{Context, Result, bail};
 use luna_backup::repository::Repository;
 use luna_client::failure::one_line;
 use luna_client::held_locks;
-use luna_client::jobs::{AFTER_BACKUP_SUFFIX, JobKind, JobStore, Record, short_hash};
 use luna_client::local_time::now_ms;
 use luna_client::progress;
 use luna_client::snapshots::attribute::volume_of;
-use luna_client::vms::selection::shown_source;
+use luna_inventory::jobs::{AFTER_BACKUP_SUFFIX, JobKind, JobStore, Record, short_hash};
+use luna_inventory::vms::selection::shown_source;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::Command;
@@ -113,7 +113,7 @@ fn require_no_loss(store: &JobStore, repository: &Repository, record: &Record) -
         "it was not started, because the repository has lost backups of {} in whole or in part; copy them back. To confirm the loss, \
          after which the command may delete their offsite copies, run: {}",
         shown_source(&job.source),
-        luna_client::jobs::forget_command(&store.absolute(&job.source))
+        luna_inventory::jobs::forget_command(&store.absolute(&job.source))
     )
 }
 
@@ -152,7 +152,7 @@ pub(crate) fn run(store: &JobStore, repository: &Repository, directory: &Path) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use luna_client::jobs::Job;
+    use luna_inventory::jobs::Job;
 
     #[test]
     fn a_command_runs_once_for_each_backup_and_again_after_a_failure() {

@@ -2,9 +2,9 @@
 
 use super::policy::Policy;
 use jiff::{Timestamp, tz::TimeZone};
-use luna_client::images::vm::VmFiles;
-use luna_client::jobs::{Disk, JobKind, Record, Trouble};
 use luna_client::local_time::is_in_future;
+use luna_inventory::jobs::{Disk, JobKind, Record, Trouble};
+use luna_inventory::vm_files::VmFiles;
 
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
@@ -75,7 +75,7 @@ pub(crate) fn need(policy: &Policy, record: &Record, disks: &[Disk], now_ms: i64
 mod tests {
     use super::*;
     use crate::policy::{BackupPolicy, ReplicationPolicy};
-    use luna_client::jobs::Coverage;
+    use luna_inventory::jobs::Coverage;
 
     #[test]
     fn a_job_is_due_after_its_interval_a_failure_or_a_change_of_its_disks() {

@@ -6,11 +6,11 @@
 
 use super::policy::{Identity, Policies};
 use anyhow::Result;
-use luna_client::images::vm::FileId;
-use luna_client::jobs::{JobStore, POLICIES_LOCK};
 use luna_client::progress;
-use luna_client::vms::{Catalog, Description};
 use luna_guests::Host;
+use luna_inventory::jobs::{JobStore, POLICIES_LOCK};
+use luna_inventory::vm_files::FileId;
+use luna_inventory::vms::{Catalog, Description};
 use std::path::Path;
 
 /// What an exclusion leaves out of a guest.
@@ -101,8 +101,8 @@ pub(crate) fn review(store: &JobStore) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use luna_client::vms::GuestNumber;
-    use luna_client::vms::description::{DescribedDisk, Layer};
+    use luna_inventory::vms::GuestNumber;
+    use luna_inventory::vms::description::{DescribedDisk, Layer};
 
     #[test]
     fn an_exclusion_concerns_a_guest_by_its_path_its_label_or_its_image() {

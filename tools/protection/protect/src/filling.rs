@@ -9,9 +9,9 @@
 use super::due::uncovered;
 use anyhow::Result;
 use luna_client::daemon;
-use luna_client::jobs::{Disk, Filling, JobStore, Record, Writer};
 use luna_client::local_time::now_ms;
-use luna_client::vms::Inventory;
+use luna_inventory::jobs::{Disk, Filling, JobStore, Record, Writer};
+use luna_inventory::vms::Inventory;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;

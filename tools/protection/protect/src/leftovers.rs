@@ -1,10 +1,10 @@
 //! Names the snapshots of deleted images. They never expire, and no job looks at them once their VM is forgotten.
 
 use super::survey::Survey;
-use luna_client::disks::{SpaceReader, reclaimable_bytes};
 use luna_client::paste;
 use luna_client::size::human;
 use luna_client::snapshots::attribute::is_snapshot;
+use luna_inventory::disks::{SpaceReader, reclaimable_bytes};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Protects all VMs in a directory tree by one policy, the engine of `luna protect`.
 //!
-//! [`luna_client::vms`] says what a VM is. Its [`policy`] gives it up to three *jobs*: snapshots, backups and replication. The [`service`] of any
+//! [`luna_inventory::vms`] says what a VM is. Its [`policy`] gives it up to three *jobs*: snapshots, backups and replication. The [`service`] of any
 //! host starts a [`worker`] process for a job that is due. The worker calls the engine of that job and records the result on the volume. The
 //! [`report`] compares those records with the disks that the VM has now.
 //!

@@ -5,16 +5,16 @@
 
 use super::report::{Report, State, VmReport};
 use anyhow::{Context, Result};
-use luna_client::disks::{SpaceReader, freed_together};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::{Entry, Kind, MIN_IMAGE_BYTES, Policy, backing_file, is_medium};
-use luna_client::jobs::{JobStore, Record};
 use luna_client::snapshots::names::{dir_of, image_of, possible_images};
 use luna_client::snapshots::users;
-use luna_client::vms::selection::{Candidate, Reach, VmSelector};
-use luna_client::vms::{Description, Inventory, Vms};
 use luna_client::{concurrent, daemon, paste};
+use luna_inventory::disks::{SpaceReader, freed_together};
+use luna_inventory::jobs::{JobStore, Record};
+use luna_inventory::vms::selection::{Candidate, Reach, VmSelector};
+use luna_inventory::vms::{Description, Inventory, Vms};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;

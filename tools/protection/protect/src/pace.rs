@@ -2,7 +2,7 @@
 //!
 //! If the clocks of two hosts differ, one finds each new copy late, and the other finds it dated in the future. Both would run the job forever.
 
-use luna_client::jobs::{Job, JobKind, Record, Trouble};
+use luna_inventory::jobs::{Job, JobKind, Record, Trouble};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 const MIN_BACKUP_GAP: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy)]
-struct Sighting {
+struct SeenCopy {
     newest_ms: Option<i64>,
     /// When this service saw that copy appear.
     appeared: Option<Instant>,
@@ -18,7 +18,7 @@ struct Sighting {
 
 #[derive(Default)]
 pub(crate) struct Pace {
-    sightings: BTreeMap<Job, Sighting>,
+    sightings: BTreeMap<Job, SeenCopy>,
 }
 
 impl Pace {
@@ -27,7 +27,7 @@ impl Pace {
             let newest_ms = record.newest.as_ref().map(|newest| newest.time_ms);
             let appeared =
                 self.sightings.get(&record.job).and_then(|last| if last.newest_ms == newest_ms { last.appeared } else { Some(now) });
-            (record.job.clone(), Sighting { newest_ms, appeared })
+            (record.job.clone(), SeenCopy { newest_ms, appeared })
         };
         self.sightings = records.map(sight).collect();
     }
@@ -47,7 +47,7 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use luna_client::jobs::Coverage;
+    use luna_inventory::jobs::Coverage;
 
     #[test]
     fn hosts_whose_clocks_differ_by_days_make_few_backups() {

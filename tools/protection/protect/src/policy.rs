@@ -3,10 +3,10 @@
 use anyhow::{Result, ensure};
 use luna_backup::long_term::{self, Counts};
 use luna_client::escape::escaped;
-use luna_client::images::test_copies::test_copy_holding;
-use luna_client::images::vm::FileId;
-use luna_client::jobs::{Job, JobKind, JobStore};
-use luna_client::vms::{GuestNumber, POLICIES_FILE};
+use luna_inventory::jobs::{Job, JobKind, JobStore};
+use luna_inventory::test_copies::test_copy_holding;
+use luna_inventory::vm_files::FileId;
+use luna_inventory::vms::{GuestNumber, POLICIES_FILE};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result};
 use luna_client::daemon;
-use luna_client::images::vm::VmFiles;
-use luna_client::jobs::JobStore;
 use luna_client::snapshots::users::openers;
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vm_files::VmFiles;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -3,8 +3,8 @@
 use super::due::BACKUP_RETRY_MS;
 use super::worker::{self, Urgency, max_transfers};
 use anyhow::{Context, Result};
-use luna_client::jobs::JobKind;
 use luna_client::limited::own_command;
+use luna_inventory::jobs::JobKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::{Child, Stdio};

@@ -6,9 +6,10 @@
 use super::policy::{Policies, Scope};
 use anyhow::Result;
 use luna_client::images::is_medium;
-use luna_client::jobs::{Disk, Job, JobKind, JobStore, Record};
-use luna_client::vms::Inventory;
-use luna_client::{kubernetes, progress};
+use luna_client::progress;
+use luna_inventory::jobs::{Disk, Job, JobKind, JobStore, Record};
+use luna_inventory::kubernetes;
+use luna_inventory::vms::Inventory;
 use std::collections::BTreeSet;
 
 /// If the job of this record was regrouped away, the sources of the VMs that have its disks now.

@@ -2,8 +2,8 @@
 
 use super::after_backup::Standing;
 use super::due::uncovered;
-use luna_client::images::defect::Defect;
-use luna_client::jobs::{Disk, JobKind, Record, Trouble};
+use luna_inventory::defect::Defect;
+use luna_inventory::jobs::{Disk, JobKind, Record, Trouble};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -194,8 +194,8 @@ impl Facts {
 mod tests {
     use super::State::{Pending, Protected, Unprotected};
     use super::*;
-    use luna_client::images::defect::Cause;
-    use luna_client::jobs::{Coverage, Job};
+    use luna_inventory::defect::Cause;
+    use luna_inventory::jobs::{Coverage, Job};
 
     const HOUR_MS: i64 = 3_600_000;
 

@@ -15,7 +15,7 @@ use luna_client::local_time::{from_unix_ms, now_ms};
 use luna_client::quota::charge_like;
 use luna_client::snapshots::attribute::{explain, is_snapshot, path_of};
 use luna_client::snapshots::source::{Source, snapshot_together};
-use luna_client::vms::overlays::Dependents;
+use luna_inventory::vms::overlays::Dependents;
 use rustix::fs::OFlags;
 use std::path::Path;
 use std::{

@@ -6,7 +6,7 @@ use super::register::whole_mount;
 use super::store::Store;
 use crate::rules::primary::SetState;
 use anyhow::Result;
-use luna_client::jobs::Disk;
+use luna_inventory::jobs::Disk;
 use std::path::Path;
 
 /// Ends the reports about departed disks, and lets their last recovery points expire. This has an effect only at the primary site; the

@@ -2,11 +2,11 @@
 
 use super::catalog::{Point, snapshot_name};
 use super::store::Store;
-use luna_client::images::vm::FileId;
-use luna_client::vms::GuestNumber;
-use luna_client::vms::description::{Description, is_description};
 use luna_guests::owners::{Kind, Sighting, owners_of, sighting_in};
 use luna_guests::recovery::read_head;
+use luna_inventory::vm_files::FileId;
+use luna_inventory::vms::GuestNumber;
+use luna_inventory::vms::description::{Description, is_description};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -14,14 +14,14 @@ const MAX_DESCRIPTION_BYTES: u64 = 1 << 20;
 
 /// One of the guests of a set.
 #[derive(Default)]
-pub(crate) struct Guest {
+pub(crate) struct ReplicatedGuest {
     /// Its complete recovery points, oldest first.
     pub points: Vec<Point>,
     /// The description in the last of them.
     pub description: Option<Description>,
 }
 
-impl Guest {
+impl ReplicatedGuest {
     pub(crate) fn is_called(&self, word: &Path) -> bool {
         self.description.iter().flat_map(|guest| &guest.names).any(|name| Path::new(name) == word)
     }
@@ -53,7 +53,7 @@ fn sighting_of(store: &Store, point: &Point, description: Option<&Description>) 
 }
 
 /// The guest of the newest recovery point comes last.
-pub(crate) fn guests_of(store: &Store, points: &[Point]) -> Vec<Guest> {
+pub(crate) fn guests_of(store: &Store, points: &[Point]) -> Vec<ReplicatedGuest> {
     let complete: Vec<Point> = points.iter().filter(|point| point.is_complete).cloned().collect();
     // The recovery points with the same images have the same guest, so only the last of them is read.
     let has_same_images =
@@ -64,13 +64,13 @@ pub(crate) fn guests_of(store: &Store, points: &[Point]) -> Vec<Guest> {
     let sightings = Vec::from_iter(last_points().zip(&descriptions).map(|(point, guest)| sighting_of(store, point, guest.as_ref())));
     let stored = descriptions.iter().map(|guest| guest.as_ref().and_then(|guest| guest.owner));
     let numbers = owners_of(&Vec::from_iter(stored.zip(&sightings)));
-    let mut by_number = BTreeMap::<GuestNumber, Guest>::new();
+    let mut by_number = BTreeMap::<GuestNumber, ReplicatedGuest>::new();
     for ((run, description), number) in runs.iter().zip(descriptions).zip(numbers) {
         let guest = by_number.entry(number).or_default();
         guest.points.extend_from_slice(run);
         guest.description = description;
     }
-    let mut guests: Vec<Guest> = by_number.into_values().collect();
+    let mut guests: Vec<ReplicatedGuest> = by_number.into_values().collect();
     guests.sort_by_key(|guest| guest.points.last().map(|point| point.manifest.order()));
     guests
 }

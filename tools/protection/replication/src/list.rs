@@ -2,7 +2,7 @@
 
 use super::catalog::{Catalog, DamagedState, Point, STATE_FILE, describe, newest_point, point_of_manifest, read_state};
 use super::defects;
-use super::guests::{Guest, description_in, guests_of};
+use super::guests::{ReplicatedGuest, description_in, guests_of};
 use super::report::{Role, seconds_since};
 use super::store::Store;
 use crate::rules::manifest::{Image, is_point_name};
@@ -13,8 +13,8 @@ use luna_client::failure::one_line;
 use luna_client::images::Policy;
 use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, is_latest, now_ms, parse_local, warn_if_in_future};
 use luna_client::progress;
-use luna_client::vms::Description;
-use luna_client::vms::selection::{Candidate, Reach, VmSelector, require_unambiguous_among};
+use luna_inventory::vms::Description;
+use luna_inventory::vms::selection::{Candidate, Reach, VmSelector, require_unambiguous_among};
 use std::path::{Path, PathBuf};
 
 /// The images of a VM at one instant.
@@ -211,7 +211,8 @@ pub fn set_of_vm(root: &Path, vm: &Path, scope: Guests) -> Result<PathBuf> {
 pub fn point_of_guest(set: &Path, vm: &Path, at: Option<At>) -> Result<Option<At>> {
     let store = Store::open(set)?;
     let mut points = Catalog::default().points(&store)?;
-    let (named, others): (Vec<Guest>, Vec<Guest>) = guests_of(&store, &points).into_iter().partition(|guest| guest.is_called(vm));
+    let (named, others): (Vec<ReplicatedGuest>, Vec<ReplicatedGuest>) =
+        guests_of(&store, &points).into_iter().partition(|guest| guest.is_called(vm));
     let is_of_other = |point: &Point| others.iter().any(|guest| guest.has(point));
     if named.is_empty() || others.is_empty() || !is_of_other(choose(&store, &points, at.as_ref())?) {
         return Ok(at);

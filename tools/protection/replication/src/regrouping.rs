@@ -11,8 +11,8 @@ use crate::rules::manifest::Manifest;
 use crate::rules::primary::Role;
 use anyhow::{Context, Result};
 use luna_client::images::is_medium;
-use luna_client::kubernetes::{self, Location};
-use luna_client::vms::description::{Description, is_description};
+use luna_inventory::kubernetes::{self, Location};
+use luna_inventory::vms::description::{Description, is_description};
 use std::path::{Path, PathBuf};
 
 /// Stops monitoring a set at its primary site, and frees the snapshots that it keeps for the next round. Another round would resume it.

@@ -6,8 +6,8 @@ use super::status::Status;
 use super::store::Store;
 use crate::rules::primary::{Member, Role};
 use anyhow::Result;
-use luna_client::images::vm::FileId;
 use luna_ha_core::Site;
+use luna_inventory::vm_files::FileId;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -6,12 +6,12 @@ use super::mark;
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::file_flags::require_unprotected;
-use luna_client::images::vm::FileId;
-use luna_client::jobs::JobStore;
 use luna_client::snapshots::new_file::make_durable;
-use luna_client::vms::Inventory;
-use luna_client::vms::overlays::{Dependents, Need};
 use luna_client::{concurrent, progress};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vm_files::FileId;
+use luna_inventory::vms::Inventory;
+use luna_inventory::vms::overlays::{Dependents, Need};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 

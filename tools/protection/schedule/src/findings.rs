@@ -5,10 +5,10 @@ use super::groups::{Group, Inventory};
 use jiff::Timestamp;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::images::defect::{Cause, sentences};
-use luna_client::images::vm::{FileId, Role, VmFile, VmFiles};
 use luna_client::snapshots::attribute::is_snapshot;
-use luna_client::vms;
+use luna_inventory::defect::{Cause, sentences};
+use luna_inventory::vm_files::{FileId, Role, VmFile, VmFiles};
+use luna_inventory::vms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 

@@ -9,9 +9,10 @@ use super::mark::{self, Terms};
 use super::retention::{self, Stamp};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
-use luna_client::images::{Entry, Kind, Listing, Policy, vm::FileId};
+use luna_client::images::{Entry, Kind, Listing, Policy};
 use luna_client::snapshots::create::MAX_IMAGES;
 use luna_client::snapshots::names::{dir_of, image_of};
+use luna_inventory::vm_files::FileId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsStr,

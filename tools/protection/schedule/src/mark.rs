@@ -8,9 +8,9 @@ use super::retention::{Policy, Stamp};
 use anyhow::{Context, Result};
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
 use luna_client::escape::escaped;
-use luna_client::images::vm::FileId;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::create::{TIME_FORMAT, time_as_name};
+use luna_inventory::vm_files::FileId;
 use rustix::{fs::XattrFlags, io::Errno};
 use std::{
     ffi::{OsStr, OsString},

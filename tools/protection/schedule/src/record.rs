@@ -2,8 +2,8 @@
 
 use super::findings::Findings;
 use anyhow::Result;
-use luna_client::jobs::{Coverage, Disk, Job, JobKind, JobStore, Record};
 use luna_client::local_time::now_ms;
+use luna_inventory::jobs::{Coverage, Disk, Job, JobKind, JobStore, Record};
 use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;

@@ -10,13 +10,13 @@ use luna_backup::repository::Repository;
 use luna_backup::run::DEFAULT_CHAIN_FILES;
 use luna_backup::selector::Selector;
 use luna_client::failure::one_line;
-use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
-use luna_client::vms::Description;
-use luna_client::vms::selection::is_plain_word;
 use luna_guests::Host;
 use luna_guests::recovery::NewVm;
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vms::Description;
+use luna_inventory::vms::selection::is_plain_word;
 use std::path::PathBuf;
 use std::time::Duration;
 

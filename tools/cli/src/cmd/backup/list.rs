@@ -14,7 +14,7 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::local_time::from_unix_ms;
 use luna_client::size::human;
-use luna_client::vms::selection::listed_source;
+use luna_inventory::vms::selection::listed_source;
 use serde::Serialize;
 use std::collections::BTreeMap;
 

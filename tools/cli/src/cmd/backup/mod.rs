@@ -25,7 +25,7 @@ use luna_client::local_time::warn_if_in_future;
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use luna_client::size::human;
-use luna_client::vms::selection::{require_unambiguous_path, shown_source};
+use luna_inventory::vms::selection::{require_unambiguous_path, shown_source};
 use outcome::{Outcome, report};
 use serde::Serialize;
 

@@ -4,7 +4,7 @@ use crate::output::print_json;
 use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::vms::selection::shown_source;
+use luna_inventory::vms::selection::shown_source;
 use serde::Serialize;
 
 /// The outcome for one VM.

@@ -13,9 +13,9 @@ use luna_client::local_time::{from_unix_ms, warn_if_in_future};
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use luna_client::size::human;
-use luna_client::vms::selection::{is_plain_word, shown_source};
 use luna_guests::Host;
 use luna_guests::recovery::NewVm;
+use luna_inventory::vms::selection::{is_plain_word, shown_source};
 use serde::Serialize;
 
 #[derive(Serialize)]

@@ -56,7 +56,7 @@ fn policies_lose_no_value_in_decoding() -> Result<()> {
 
 #[test]
 fn job_records_lose_no_value_in_decoding() -> Result<()> {
-    check::<luna_client::jobs::Record>("records.jsonl")
+    check::<luna_inventory::jobs::Record>("records.jsonl")
 }
 
 #[test]
@@ -66,5 +66,5 @@ fn backup_manifests_lose_no_value_in_decoding() -> Result<()> {
 
 #[test]
 fn descriptions_of_guests_lose_no_value_in_decoding() -> Result<()> {
-    check::<luna_client::vms::Description>("descriptions.jsonl")
+    check::<luna_inventory::vms::Description>("descriptions.jsonl")
 }

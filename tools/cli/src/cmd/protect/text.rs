@@ -3,9 +3,9 @@
 use crate::output::table::{self, fitted, right};
 use luna_client::duration::{approximate, in_whole_units};
 use luna_client::escape::escaped;
-use luna_client::jobs::{JobKind, JobStore};
 use luna_client::paste;
-use luna_client::vms::selection::listed_source;
+use luna_inventory::jobs::{JobKind, JobStore};
+use luna_inventory::vms::selection::listed_source;
 use luna_protect::policy::Policy;
 use luna_protect::report::{JobReport, Report, VmReport};
 

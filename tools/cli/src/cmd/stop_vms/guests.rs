@@ -24,7 +24,7 @@ pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A QEMU process, or the init process of a container. The kernel kills a container's other processes with it.
 #[derive(Debug)]
-pub(super) struct Guest {
+pub(super) struct GuestProcess {
     kind: &'static str,
     pid: Pid,
     /// The process's cgroup, whose name tells the administrator which guest it is.
@@ -34,7 +34,7 @@ pub(super) struct Guest {
     pub(super) is_killed: bool,
 }
 
-impl Guest {
+impl GuestProcess {
     /// SIGKILL also ends a QEMU that is stopped or hangs. An orderly shutdown is impossible without disks.
     fn kill(&self) -> io::Result<()> {
         self.handle.signal(Signal::KILL)
@@ -50,7 +50,7 @@ impl Guest {
     }
 }
 
-impl fmt::Display for Guest {
+impl fmt::Display for GuestProcess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the {} with process ID {} (cgroup {})", self.kind, self.pid.as_raw_nonzero(), self.cgroup)
     }
@@ -69,7 +69,7 @@ struct Process {
 }
 
 /// The guests that use one of `devices`. `table` is this host's mount table. Logs the containers that are spared.
-pub(super) fn find(devices: &Devices, table: &[Mount]) -> Result<Vec<Guest>> {
+pub(super) fn find(devices: &Devices, table: &[Mount]) -> Result<Vec<GuestProcess>> {
     let ids = try_process_ids().context("cannot list the processes in /proc")?;
     let pids = ids.into_iter().filter_map(|id| Pid::from_raw(id.cast_signed()));
     let processes: Vec<Process> = pids.filter_map(|pid| examine(pid, devices)).collect();
@@ -103,12 +103,12 @@ pub(super) fn find(devices: &Devices, table: &[Mount]) -> Result<Vec<Guest>> {
     };
     let guests = processes.into_iter().filter(|process| process.handle.is_some() && is_affected(process)).filter_map(|process| {
         let kind = if process.is_qemu { "VM" } else { "container" };
-        Some(Guest { kind, pid: process.pid, cgroup: cgroup(&process.dir), handle: process.handle?, is_killed: false })
+        Some(GuestProcess { kind, pid: process.pid, cgroup: cgroup(&process.dir), handle: process.handle?, is_killed: false })
     });
     Ok(guests.collect())
 }
 
-pub(super) fn kill_all(guests: &mut [Guest]) {
+pub(super) fn kill_all(guests: &mut [GuestProcess]) {
     for guest in guests {
         let result = guest.kill();
         guest.is_killed = result.is_ok();
@@ -120,7 +120,7 @@ pub(super) fn kill_all(guests: &mut [Guest]) {
 }
 
 /// Keeps only the guests that have not exited within the limit.
-pub(super) fn wait_for_exit(guests: &mut Vec<Guest>, limit: Duration) {
+pub(super) fn wait_for_exit(guests: &mut Vec<GuestProcess>, limit: Duration) {
     let deadline = Instant::now() + limit;
     guests.retain(|guest| !guest.exits_within(deadline.saturating_duration_since(Instant::now())));
 }

@@ -3,13 +3,13 @@
 use crate::output::print_json;
 use crate::output::table::{self, fitted, right};
 use anyhow::{Result, ensure};
-use luna_client::disks::human_or_unknown;
 use luna_client::escape::escaped;
-use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun_of;
 use luna_client::size::human;
-use luna_client::vms::selection::listed_source;
 use luna_client::{local_time, mounts, progress};
+use luna_inventory::disks::human_or_unknown;
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vms::selection::listed_source;
 use luna_protect::overview::{Overview, Unused, Vm, VmSnapshot};
 use std::path::PathBuf;
 

@@ -2,14 +2,14 @@
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
-use luna_client::jobs::JobStore;
-use luna_client::kubernetes::{IMAGE_NAME, claim_of};
 use luna_client::lun_check::require_lun_of;
 use luna_client::paste;
-use luna_client::vms::selection::{Candidate, Reach, VmSelector};
-use luna_client::vms::{Description, Inventory};
 use luna_guests::Host;
 use luna_guests::recovery::{NamedVm, Site, has_undo_snapshot};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::kubernetes::{IMAGE_NAME, claim_of};
+use luna_inventory::vms::selection::{Candidate, Reach, VmSelector};
+use luna_inventory::vms::{Description, Inventory};
 use luna_lun::Reminder;
 use luna_recovery::{Kind, Overrides, Request};
 use std::collections::BTreeSet;

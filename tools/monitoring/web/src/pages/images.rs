@@ -6,9 +6,9 @@ use super::widgets::{Tone, age_note, empty, image_link, pager, search_heading, t
 use crate::model::images::{Images, Row};
 use crate::model::query::{Column, Order, Query};
 use crate::model::summary::Summary;
-use luna_client::disks::human_or_unknown;
 use luna_client::qos::{self, Limit};
 use luna_client::size::human;
+use luna_inventory::disks::human_or_unknown;
 use maud::{Html, html};
 
 /// Each column with its title and an explanation.

@@ -8,8 +8,8 @@ use crate::model::images::Row;
 use crate::model::overview::{Capacity, Overview};
 use crate::model::query::Query;
 use crate::model::summary::Summary;
-use luna_client::disks::human_or_unknown;
 use luna_client::size::human;
+use luna_inventory::disks::human_or_unknown;
 use maud::{Html, html};
 
 impl View for Overview<'_> {

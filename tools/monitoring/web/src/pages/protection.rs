@@ -8,10 +8,10 @@ use crate::model::query::Query;
 use crate::model::summary::Summary;
 use luna_client::duration::approximate;
 use luna_client::escape::escaped;
-use luna_client::jobs::JobKind;
 use luna_client::paste;
 use luna_health::replication::rows;
 use luna_health::replication::sets::Set;
+use luna_inventory::jobs::JobKind;
 use luna_protect::report::{JobReport, State, VmReport};
 use maud::{Html, html};
 
@@ -87,7 +87,7 @@ fn tone(state: State) -> Tone {
 }
 
 fn name(relative: &str) -> String {
-    escaped(luna_client::vms::selection::listed_source(relative))
+    escaped(luna_inventory::vms::selection::listed_source(relative))
 }
 
 fn last_copy(job: &JobReport, reading_age: u64) -> Html {

@@ -8,7 +8,7 @@ use crate::store::directory::key;
 use crate::traits::{Activity, Traits};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
-use luna_client::jobs::short_hash;
+use luna_inventory::jobs::short_hash;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

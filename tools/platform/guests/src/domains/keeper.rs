@@ -14,10 +14,10 @@ use crate::store::versions::{History, Origin};
 use crate::traits::Activity;
 use anyhow::{Context, Result, ensure};
 use luna_client::images::Policy;
-use luna_client::images::restore_marks::require_finished;
-use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
-use luna_client::vms::{Catalog, Place};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::restore_marks::require_finished;
+use luna_inventory::vms::{Catalog, Place};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 

@@ -10,9 +10,9 @@ use crate::store::directory::key;
 use crate::store::hosts::{Hosts, Members};
 use anyhow::Result;
 use luna_client::concurrent;
-use luna_client::images::vm::{FileId, VmFiles};
-use luna_client::jobs::JobStore;
-use luna_client::vms::{Description, GuestNumber};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vm_files::{FileId, VmFiles};
+use luna_inventory::vms::{Description, GuestNumber};
 use std::path::{Path, PathBuf};
 
 /// How many of its guests the platform on this host has shown.

@@ -3,8 +3,8 @@
 //! Invariant: an image is evidence for a guest only if a platform has defined that guest with it. A platform creates a disk before the
 //! definition, so an image without a definition may be the beginning of a new guest, but never continues an earlier one.
 
-use luna_client::images::vm::FileId;
-use luna_client::vms::GuestNumber;
+use luna_inventory::vm_files::FileId;
+use luna_inventory::vms::GuestNumber;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

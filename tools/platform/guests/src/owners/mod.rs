@@ -16,7 +16,7 @@ pub(crate) mod vacancy;
 
 pub use census::{identify_vm, sighting_in};
 pub use evidence::{Kind, Sighting, owners_of};
-use luna_client::vms::GuestNumber;
+use luna_inventory::vms::GuestNumber;
 
 /// What a copy says about its guest, apart from its definition.
 #[derive(Clone, Debug, Default)]

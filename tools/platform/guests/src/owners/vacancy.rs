@@ -10,7 +10,7 @@ use crate::guest::GuestId;
 use crate::host::Host;
 use crate::store::directory::key_of;
 use crate::store::hosts::Hosts;
-use luna_client::vms::{Description, GuestNumber};
+use luna_inventory::vms::{Description, GuestNumber};
 use std::collections::BTreeSet;
 
 /// What a census has found out about the saved guests.

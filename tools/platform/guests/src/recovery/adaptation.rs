@@ -12,8 +12,8 @@ use crate::proxmox::{Storages, firewall_file, uses_firewall};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::snapshots::names::dir_of;
-use luna_client::vms::description::FIREWALL_SUFFIX;
-use luna_client::vms::{GuestNumber, Place};
+use luna_inventory::vms::description::FIREWALL_SUFFIX;
+use luna_inventory::vms::{GuestNumber, Place};
 use luna_recovery::{self as planner, Definition, Firmware, Kind, Presence, find_subject};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -46,7 +46,7 @@ pub(super) fn adapt(
     copy: &VmCopy<'_>,
     saved: SavedGuest,
     known: &[Rc<KnownGuest>],
-    guests: &[planner::Guest],
+    guests: &[planner::PresentGuest],
 ) -> Result<(Adapted, Definition)> {
     let adapter = Adapter { site, copy, saved: &saved };
     let mut definition = adapter.with_disks();

@@ -11,10 +11,10 @@ use crate::store::directory::DEFINITION_SUFFIX;
 use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
 use luna_client::file_flags::require_unprotected;
-use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
-use luna_client::vms::Description;
-use luna_client::vms::overlays::Dependents;
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vms::Description;
+use luna_inventory::vms::overlays::Dependents;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 

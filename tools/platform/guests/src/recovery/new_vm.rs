@@ -4,7 +4,7 @@ use crate::guest::GuestId;
 use crate::host::entries;
 use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
-use luna_client::jobs::{STORE_DIRECTORY, short_hash};
+use luna_inventory::jobs::{STORE_DIRECTORY, short_hash};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 

@@ -6,12 +6,12 @@ use super::site::{KnownGuest, Site};
 use crate::host::{changed, modified, unix_ms};
 use crate::owners::{Owner, Sighting};
 use anyhow::Result;
-use luna_client::images::vm::{FileId, resolve_reference};
 use luna_client::images::{Format, HEAD_BYTES, backing_file, references_in};
-use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::users::{other_hosts, wait_until_unused};
-use luna_recovery::{Action, Facts, File, Guest, Kind, Plan, Presence, Request, Role};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vm_files::{FileId, resolve_reference};
+use luna_recovery::{Action, Facts, File, Kind, Plan, Presence, PresentGuest, Request, Role};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -55,7 +55,7 @@ fn modified_base(site: &Site, copy: &VmCopy<'_>, index: usize, known: &[Rc<Known
 }
 
 /// An image that has only moved to another guest is still the one of the copy.
-fn is_of_successor(site: &Site, image: &Path, owner: &Owner, guests: &[Guest]) -> bool {
+fn is_of_successor(site: &Site, image: &Path, owner: &Owner, guests: &[PresentGuest]) -> bool {
     if owner.last_defined.is_none() {
         return false;
     }
@@ -77,7 +77,7 @@ impl Recovery {
         // A template that stays as it is can have thousands of clones.
         let at_stake = copy.files.iter().filter(|file| file.role == Role::Own || file.presence == Presence::Different);
         let at_stake = at_stake.map(|file| file.path.as_path()).collect();
-        let guests: Vec<Guest> = known.iter().map(|guest| site.facts_of(guest, &at_stake)).collect();
+        let guests: Vec<PresentGuest> = known.iter().map(|guest| site.facts_of(guest, &at_stake)).collect();
         let describe = |(index, file): (usize, &CopiedFile)| {
             let role = role_of(file, &saved);
             let is_registered = request.kind == Kind::Registration && role == Role::Own;

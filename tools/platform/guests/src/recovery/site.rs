@@ -15,15 +15,15 @@ use crate::store::hosts::{Hosts, Members};
 use anyhow::{Result, anyhow};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::images::vm::FileId;
 use luna_client::images::{Format, Policy, backing_file};
-use luna_client::jobs::JobStore;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::names::dir_of;
-use luna_client::vms::description::Layer;
-use luna_client::vms::overlays::Dependents;
-use luna_client::vms::{Catalog, Description, GuestNumber, Inventory};
 use luna_client::{concurrent, progress};
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vm_files::FileId;
+use luna_inventory::vms::description::Layer;
+use luna_inventory::vms::overlays::Dependents;
+use luna_inventory::vms::{Catalog, Description, GuestNumber, Inventory};
 use luna_recovery::{self as planner, Kind, Overlay, Request, SavedMemory};
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,7 @@ pub(super) struct KnownGuest {
     /// No other host has a newer definition.
     pub(super) is_current_here: bool,
     /// Its backing files may be outdated.
-    pub(super) facts: planner::Guest,
+    pub(super) facts: planner::PresentGuest,
     /// The layers of each disk that its definition names, with their absolute paths.
     chains: Vec<Vec<Layer>>,
 }
@@ -191,11 +191,11 @@ impl Site {
         let knows_proxmox = is_complete && self.host.is_proxmox_node();
         for (key, description) in described {
             let Some(id) = GuestId::of_file(&description.definition) else { continue };
-            let mut facts = planner::Guest {
+            let mut facts = planner::PresentGuest {
                 identity: identity(&id, description.uuid.as_deref()),
                 title: title_of(&id, &description.names),
                 owner: description.owner,
-                ..planner::Guest::default()
+                ..planner::PresentGuest::default()
             };
             add_reports(&mut facts, &hosts, &key, is_complete.then_some(own_host.as_str()));
             let is_unreported = if matches!(id, GuestId::Proxmox(_)) { !knows_proxmox } else { hosts.of(&key).is_none() };
@@ -211,12 +211,12 @@ impl Site {
         Ok((guests, register))
     }
 
-    fn local_facts(&self, guest: &Guest, own_host: &str) -> planner::Guest {
+    fn local_facts(&self, guest: &Guest, own_host: &str) -> planner::PresentGuest {
         let is_hibernated = matches!(guest.id, GuestId::Proxmox(_)) && configuration::setting(&guest.configuration, "vmstate").is_some();
         let lock = configuration::setting(&guest.configuration, "lock").filter(|_| matches!(guest.id, GuestId::Proxmox(_)));
         // Proxmox VE then deals with the saved memory and the generation ID itself.
         let is_rolled_back = self.request.kind == Kind::ImageRollback && lock == Some("rollback");
-        planner::Guest {
+        planner::PresentGuest {
             identity: guest.identity(),
             title: title_of(&guest.id, &guest.names()),
             is_here: true,
@@ -226,11 +226,17 @@ impl Site {
             firmware: guest.states.iter().map(|state| self.resolve(state.path())).collect(),
             has_generation_id: !is_rolled_back && guest.with_generation_id("").is_some(),
             is_recovered_too: is_rolled_back,
-            ..planner::Guest::default()
+            ..planner::PresentGuest::default()
         }
     }
 
-    fn with_disks(&self, volume: &Volume, local: Option<Guest>, description: Option<Description>, mut facts: planner::Guest) -> KnownGuest {
+    fn with_disks(
+        &self,
+        volume: &Volume,
+        local: Option<Guest>,
+        description: Option<Description>,
+        mut facts: planner::PresentGuest,
+    ) -> KnownGuest {
         let absolute = |layer: &Layer| Layer { path: volume.root.join(&layer.path), format: layer.format };
         let described: Vec<Vec<Layer>> =
             description.iter().flat_map(|guest| &guest.disks).map(|disk| disk.layers.iter().map(absolute).collect()).collect();
@@ -265,7 +271,7 @@ impl Site {
     }
 
     /// The facts about a guest. If it has to do with the `files` of a copy, its headers are read again.
-    pub(super) fn facts_of(&self, guest: &KnownGuest, files: &BTreeSet<&Path>) -> planner::Guest {
+    pub(super) fn facts_of(&self, guest: &KnownGuest, files: &BTreeSet<&Path>) -> planner::PresentGuest {
         let mut facts = guest.facts.clone();
         // Without its saved definition, a guest that has other disks now cannot be recovered.
         let mut hallmarks = facts.saved_files.iter().filter(|_| self.request.registers).chain(facts.disks.first().map(|disk| &disk.path));
@@ -323,7 +329,7 @@ fn title_of(id: &GuestId, names: &[String]) -> Option<String> {
 }
 
 /// `own_host` knows better than its last report, unless the domain is transient.
-fn add_reports(facts: &mut planner::Guest, hosts: &Hosts, key: &str, own_host: Option<&str>) {
+fn add_reports(facts: &mut planner::PresentGuest, hosts: &Hosts, key: &str, own_host: Option<&str>) {
     for (host, report) in hosts.of(key).into_iter().flatten() {
         let is_stopped_transient = report.is_transient && !facts.is_here;
         if Some(host.as_str()) != own_host || is_stopped_transient {

@@ -6,12 +6,12 @@ use crate::store::directory::Directory;
 use crate::store::instants::{self, Instant, snapshot_path};
 use anyhow::{Error, Result, anyhow, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::jobs::JobStore;
 use luna_client::local_time::{DayBound, is_latest, parse_local};
 use luna_client::paste;
 use luna_client::snapshots::attribute::{SCHEDULE_MARK, is_snapshot, read};
 use luna_client::snapshots::names::dir_of;
-use luna_client::vms::Description;
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vms::Description;
 use std::path::{Path, PathBuf};
 
 /// The snapshots with one name.

@@ -11,9 +11,9 @@ use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::create::{self, MAX_IMAGES};
 use luna_client::snapshots::new_file::make_durable;
 use luna_client::snapshots::source::Source;
-use luna_client::vms::Inventory;
-use luna_client::vms::overlays::Dependents;
 use luna_client::{paste, progress};
+use luna_inventory::vms::Inventory;
+use luna_inventory::vms::overlays::Dependents;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 

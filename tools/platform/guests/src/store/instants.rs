@@ -4,9 +4,9 @@
 
 use super::directory::Directory;
 use anyhow::Result;
-use luna_client::images::vm::FileId;
 use luna_client::local_time::now_ms;
-use luna_client::vms::Description;
+use luna_inventory::vm_files::FileId;
+use luna_inventory::vms::Description;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -7,8 +7,8 @@ use super::site::{Backup, Site, Vm};
 use crate::planner::{Rule, plan_without};
 use crate::*;
 use fastrand::Rng;
-use luna_client::vms::Description;
-use luna_client::vms::selection::{Candidate, Reach, VmSelector};
+use luna_inventory::vms::Description;
+use luna_inventory::vms::selection::{Candidate, Reach, VmSelector};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 

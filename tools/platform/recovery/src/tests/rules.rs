@@ -1,7 +1,7 @@
 //! Each row changes the facts of a plain restore, and names what must follow.
 
 use crate::*;
-use luna_client::vms::GuestNumber;
+use luna_inventory::vms::GuestNumber;
 
 type Change = fn(&mut Facts);
 
@@ -9,14 +9,14 @@ fn disk(path: &str) -> Disk {
     Disk { path: path.into(), is_shareable: false }
 }
 
-fn guest(name: &str, disks: &[&str]) -> Guest {
+fn guest(name: &str, disks: &[&str]) -> PresentGuest {
     let identity = Identity { name: name.into(), uuid: Some(format!("uuid-{name}")), ..Identity::default() };
-    Guest {
+    PresentGuest {
         identity,
         owner: Some(GuestNumber::derived_from(&[name])),
         is_here: true,
         disks: disks.iter().copied().map(disk).collect(),
-        ..Guest::default()
+        ..PresentGuest::default()
     }
 }
 
@@ -117,7 +117,7 @@ fn overlays_and_templates() {
         facts.guests[0].disks[0] = disk("top");
         facts.guests[0].backing_files.insert("os".into());
     };
-    const CLONE: Change = |facts| facts.guests.push(Guest { backing_files: ["os".into()].into(), ..guest("clone", &["clone"]) });
+    const CLONE: Change = |facts| facts.guests.push(PresentGuest { backing_files: ["os".into()].into(), ..guest("clone", &["clone"]) });
     const TEMPLATE: Change =
         |facts| facts.files.push(File { path: "base".into(), role: Role::Borrowed, presence: Presence::Different, ..File::default() });
     const BASE_WRITER: Change = |facts| facts.guests.push(guest("db", &["base"]));
@@ -211,7 +211,7 @@ fn definitions_and_firmware_state() {
         (&[ELSEWHERE, |facts| facts.request.kind = Kind::Rollback], "WrongHost"),
         (&[SAVED_FILE], "Replace Replace Create InstallFirmware"),
         (&[SAVED_FILE, |facts| facts.guests[0].identity.name = "renamed".into()], "Replace Replace Keep InstallFirmware"),
-        (&[|facts| facts.guests.push(Guest { firmware: vec!["tpm".into()], ..guest("test", &[]) })], "FirmwareTaken"),
+        (&[|facts| facts.guests.push(PresentGuest { firmware: vec!["tpm".into()], ..guest("test", &[]) })], "FirmwareTaken"),
         (&[|facts| facts.definitions[0].firmware[0].is_unusual = true], "UnusualFirmwarePath"),
         (&[|facts| facts.definitions[0].lacks_firmware = true], "Replace Replace InstallFirmware NoFirmware"),
         (&[ONE_IMAGE, |facts| facts.request.kind = Kind::NewVm], "NoDefinition"),

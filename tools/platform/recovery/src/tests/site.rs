@@ -4,7 +4,7 @@
 
 use crate::*;
 use fastrand::Rng;
-use luna_client::vms::GuestNumber;
+use luna_inventory::vms::GuestNumber;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -262,7 +262,7 @@ impl Site {
         };
         let guest = |vm: &Vm| {
             let other_host = (vm.host != Some(host)).then(|| format!("{:?}", vm.host));
-            Guest {
+            PresentGuest {
                 identity: vm.identity(),
                 owner: Some(vm.number()),
                 is_here: other_host.is_none(),
@@ -271,7 +271,7 @@ impl Site {
                 disks: vm.disks.clone(),
                 backing_files: vm.disks.iter().flat_map(|disk| self.chain(&disk.path).split_off(1)).collect(),
                 firmware: vec![vm.tpm_path()],
-                ..Guest::default()
+                ..PresentGuest::default()
             }
         };
         let saved = &backup.vm;

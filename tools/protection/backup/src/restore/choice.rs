@@ -10,11 +10,11 @@ use crate::manifest::{Manifest, SavedFile, sequence_of};
 use crate::set::{BackupSet, Placement};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::images::vm::{Role, Usage};
-use luna_client::jobs::JobStore;
 use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, is_latest, now_ms, parse_local};
 use luna_client::progress;
-use luna_client::vms::GuestNumber;
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vm_files::{Role, Usage};
+use luna_inventory::vms::GuestNumber;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -109,7 +109,7 @@ impl Choice {
     /// Other VMs may be reading such a medium, so it is replaced only if it is restored by itself.
     fn without_present_shared_media(mut self, into: &Path) -> Self {
         for (path, usage) in self.backup.media.iter().filter(|(path, _)| **path != self.set.source && into.join(path).is_file()) {
-            let guests = || luna_client::vms::Catalog::stored(&JobStore { root: into.to_owned() }).unwrap_or_default();
+            let guests = || luna_inventory::vms::Catalog::stored(&JobStore { root: into.to_owned() }).unwrap_or_default();
             let has_other_user =
                 || guests().iter().any(|guest| guest.source != Path::new(&self.set.source) && guest.has_medium(path.as_ref()));
             if *usage == Usage::Shared || has_other_user() {

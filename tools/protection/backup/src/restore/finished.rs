@@ -4,8 +4,8 @@
 
 use super::choice::Choice;
 use anyhow::Result;
-use luna_client::images::vm::FileId;
-use luna_client::jobs::JobStore;
+use luna_inventory::jobs::JobStore;
+use luna_inventory::vm_files::FileId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -3,12 +3,12 @@
 use super::choice::Choice;
 use crate::manifest::{Manifest, SavedFile};
 use anyhow::Result;
-use luna_client::images::vm::Role;
 use luna_client::images::{HEAD_BYTES, backing_file, rebased_header};
 use luna_client::rights::Rights;
 use luna_export::Reader;
 use luna_guests::owners::Owner;
 use luna_guests::recovery::{CopiedFile, NewVm, Recovery, Site, VmCopy};
+use luna_inventory::vm_files::Role;
 use luna_recovery::{self as planner, Presence};
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -12,8 +12,8 @@ use crate::set::BackupSet;
 use anyhow::{Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::local_time::{DayBound, parse_local};
-use luna_client::vms::selection::shown_source;
 use luna_client::{daemon, paste, progress};
+use luna_inventory::vms::selection::shown_source;
 use std::collections::BTreeSet;
 
 const MAX_NAMES_IN_NOTICE: usize = 10;

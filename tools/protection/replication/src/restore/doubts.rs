@@ -13,10 +13,10 @@ use anyhow::{Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::Policy;
-use luna_client::images::test_copies::TEST_COPY_MARK;
 use luna_client::progress;
-use luna_client::vms::description::{Description, is_description};
 use luna_format::image::Temporary;
+use luna_inventory::test_copies::TEST_COPY_MARK;
+use luna_inventory::vms::description::{Description, is_description};
 use std::{
     collections::HashSet,
     path::{Path, PathBuf},

@@ -121,7 +121,7 @@ pub(super) fn plan(
     was_begun: bool,
 ) -> Result<Recovery> {
     if matches!(layout, Layout::Failover) {
-        point.paths().try_for_each(|path| luna_client::kubernetes::require_not_moved(&store.mount.dir, path))?;
+        point.paths().try_for_each(|path| luna_inventory::kubernetes::require_not_moved(&store.mount.dir, path))?;
     }
     let describe = |(restored, origin): (&RestoredImage, &str)| {
         let presence = match restored.action {

@@ -11,13 +11,14 @@ use crate::{fingerprint, neighbors};
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::images::vm::resolve_reference;
-use luna_client::images::{data_files, links, references};
+use luna_client::images::{data_files, references};
 use luna_client::progress;
 use luna_client::snapshots::changes::is_unchanged;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::new_file::make_durable;
 use luna_guests::recovery::Recovery;
+use luna_inventory::links;
+use luna_inventory::vm_files::resolve_reference;
 use luna_recovery::Step;
 use std::{
     collections::HashSet,

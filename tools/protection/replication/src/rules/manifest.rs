@@ -3,9 +3,9 @@
 use crate::rules::error::{Error, from_json, require};
 use crate::rules::primary::{MAX_COUNTER, Order, Primary, is_id};
 use luna_client::images::has_image_extension;
-use luna_client::images::vm::FileId;
 use luna_client::rights::Rights;
 use luna_format::image::MIN_IMAGE_BYTES;
+use luna_inventory::vm_files::FileId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,7 +95,7 @@ impl Image {
 
     /// Its name if another image of the set has the same file name, as the disks of OpenNebula do.
     pub fn qualified_name(&self) -> String {
-        format!("{}-{}", &luna_client::jobs::short_hash(&[&self.path])[..8], self.file_name())
+        format!("{}-{}", &luna_inventory::jobs::short_hash(&[&self.path])[..8], self.file_name())
     }
 
     /// Who may use a copy. No image is a program.

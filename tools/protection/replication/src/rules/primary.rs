@@ -5,7 +5,7 @@
 
 use crate::rules::error::{Error, from_json, require};
 use crate::rules::retention::DEFAULT_KEEP_DAYS;
-use luna_client::images::vm::FileId;
+use luna_inventory::vm_files::FileId;
 use serde::{Deserialize, Serialize};
 
 /// The limit of epochs and sequence numbers in input. It leaves room to count on.

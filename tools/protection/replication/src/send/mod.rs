@@ -33,7 +33,7 @@ pub fn send(settings: &SendOptions, on_event: &dyn Fn(Event<'_>)) -> Result<()> 
     let mut sender = Sender::new(settings, on_event)?;
     require_lun_of(&settings.images[0], None)?;
     for path in &settings.images {
-        luna_client::vms::selection::require_unambiguous_path(path)?;
+        luna_inventory::vms::selection::require_unambiguous_path(path)?;
     }
     sender.subject = Subject::of_arguments(&settings.images);
     once::run(&mut sender)

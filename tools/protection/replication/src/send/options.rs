@@ -7,7 +7,7 @@ use std::{path::PathBuf, time::Duration};
 /// What to replicate, and where to.
 #[derive(Clone, Debug)]
 pub struct SendOptions {
-    /// The images of one VM, directories with them, or its [source](luna_client::vms).
+    /// The images of one VM, directories with them, or its [source](luna_inventory::vms).
     pub images: Vec<PathBuf>,
     /// The hosts of the other site, which are tried in turn.
     pub targets: Vec<Target>,

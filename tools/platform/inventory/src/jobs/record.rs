@@ -1,8 +1,8 @@
 //! The record of one recurring job, and the rule that says when it needs attention. No I/O.
 
-use crate::duration::approximate;
-use crate::images::vm::FileId;
-use crate::local_time::is_in_future;
+use crate::vm_files::FileId;
+use luna_client::duration::approximate;
+use luna_client::local_time::is_in_future;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -116,12 +116,12 @@ pub struct Coverage {
     pub notes: Vec<String>,
     /// Which disks may have been incomplete.
     pub filling: Filling,
-    /// See [`VmFiles::outline`](crate::images::vm::VmFiles::outline).
+    /// See [`VmFiles::outline`](crate::vm_files::VmFiles::outline).
     pub outline: Option<String>,
     /// The name that the VM had as a Kubernetes claim. The records that releases before 0.5.0 have stored lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub claim: Option<String>,
-    /// See [`VmFiles::is_vacated`](crate::images::vm::VmFiles::is_vacated).
+    /// See [`VmFiles::is_vacated`](crate::vm_files::VmFiles::is_vacated).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_vacated: bool,
 }
@@ -218,7 +218,7 @@ impl Trouble<'_> {
 
 /// Confirms the losses of the VM with this absolute path.
 pub fn forget_command(source: &Path) -> String {
-    format!("luna protect {} --forget", crate::paste::path(source))
+    format!("luna protect {} --forget", luna_client::paste::path(source))
 }
 
 fn seconds_between(earlier_ms: i64, later_ms: i64) -> u64 {

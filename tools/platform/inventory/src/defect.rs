@@ -2,7 +2,7 @@
 //!
 //! Invariant: decisions use the fields of a defect. Its sentence is only for output.
 
-use crate::escape::escaped;
+use luna_client::escape::escaped;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
@@ -85,7 +85,7 @@ impl fmt::Display for Defect {
             Cause::FileAbsent { guest, path } => write!(f, "{}, which guest {} needs, does not exist", escaped(path), escaped(guest)),
             Cause::SpecialFile(path) => write!(f, "{} is a symbolic link or a device, not an image of this directory", escaped(path)),
             Cause::BrokenReference { image, needed, error } => write!(f, "{} needs {}: {error}", escaped(image), escaped(needed)),
-            Cause::LostWrites(path) => f.write_str(&super::lost_writes::describe(path)),
+            Cause::LostWrites(path) => f.write_str(&luna_client::images::lost_writes::describe(path)),
             Cause::Unreadable(error) | Cause::Unsaved(error) => f.write_str(error),
         }
     }

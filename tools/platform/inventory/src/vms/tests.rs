@@ -4,11 +4,11 @@ use super::assembly::Probe;
 use super::catalog::Catalog;
 use super::description::{DescribedDisk, DescribedMedium, Description, Layer};
 use super::inventory::Inventory;
-use crate::images::Format;
-use crate::images::vm::{FileId, Role, VmFiles};
 use crate::jobs::JobKind;
-use crate::temporary::Scratch;
+use crate::vm_files::{FileId, Role, VmFiles};
 use anyhow::Result;
+use luna_client::images::Format;
+use luna_client::temporary::Scratch;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -31,7 +31,7 @@ fn describe(guest: &str) -> Description {
     for file in files.split(',') {
         let path = Some(PathBuf::from(file)).filter(|path| path.is_relative());
         let format = Format::of_name(file.as_ref()).unwrap_or_default();
-        if crate::images::is_medium(file.as_ref()) {
+        if luna_client::images::is_medium(file.as_ref()) {
             guest.media.push(DescribedMedium { name: file.into(), file: path.clone(), path });
         } else {
             let layers = path.iter().map(|path| Layer { path: path.clone(), format }).collect();

@@ -2,9 +2,9 @@
 //!
 //! The first line of a mark is the name of the backup. The second lists the file names as JSON. Without it, the mark covers its directory.
 
-use super::policy::Listing;
-use crate::escape::escaped;
 use anyhow::{Result, bail};
+use luna_client::escape::escaped;
+use luna_client::images::Listing;
 use std::path::Path;
 
 /// The name of each mark begins with this.

@@ -1,7 +1,7 @@
 //! Follows a path and its symbolic links, but looks nothing up on a file system that could hang.
 
-use crate::mounts::{self, Mount};
 use anyhow::Result;
+use luna_client::mounts::{self, Mount};
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -6,8 +6,8 @@
 //! thus never claims the disks of its original.
 
 use super::GuestNumber;
-use crate::images::Format;
 use crate::jobs::{STORE_DIRECTORY, read_trusted};
+use luna_client::images::Format;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};

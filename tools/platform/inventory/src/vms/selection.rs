@@ -8,10 +8,10 @@
 //! - A word that begins with `./` or `/` is never a name.
 
 use super::{Catalog, Description};
-use crate::escape::escaped;
 use crate::jobs::JobStore;
-use crate::{mounts, paste, progress};
 use anyhow::{Error, Result, anyhow};
+use luna_client::escape::escaped;
+use luna_client::{mounts, paste, progress};
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 

@@ -1,6 +1,6 @@
 //! The images and snapshots of a volume with their space and their I/O, as `luna disks` shows them.
 //!
-//! The daemon knows the traffic of all hosts by inode. This adds the names and the space from [`crate::images`], so it blocks while the LUN is
+//! The daemon knows the traffic of all hosts by inode. This adds the names and the space from [`luna_client::images`], so it blocks while the LUN is
 //! unreachable. Only [`disks_in_use`] does not access the volume.
 
 pub mod deleted;
@@ -14,13 +14,13 @@ pub use reclaimable::{origin_of, reclaimable_bytes, reclaimable_in_chain};
 pub use snapshots::Snapshot;
 pub use space::{STILL_FREEING, SpaceReader, human_or_unknown};
 
-use crate::concurrent;
-use crate::images::{Entry, Policy};
 use crate::jobs::STORE_DIRECTORY;
-use crate::mounts;
-use crate::snapshots::attribute::UnknownAttribute;
-use crate::snapshots::names::possible_images;
 use anyhow::Result;
+use luna_client::concurrent;
+use luna_client::images::{Entry, Policy};
+use luna_client::mounts;
+use luna_client::snapshots::attribute::UnknownAttribute;
+use luna_client::snapshots::names::possible_images;
 use luna_control::{Status, disks::OpenDisk};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

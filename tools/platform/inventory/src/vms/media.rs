@@ -3,8 +3,8 @@
 //! Invariant: at most one VM replicates a medium, because a failover refuses two sets with the same file.
 
 use super::catalog::Catalog;
-use crate::images::has_image_extension;
-use crate::snapshots::names::dir_of;
+use luna_client::images::has_image_extension;
+use luna_client::snapshots::names::dir_of;
 use std::path::Path;
 
 /// A larger medium is an installation image, which every full backup would store again.

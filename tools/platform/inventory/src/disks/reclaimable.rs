@@ -4,8 +4,8 @@
 //! Invariant: what cannot be determined is left out, so the result for files at rest is not too high.
 
 use super::space::SpaceReader;
-use crate::snapshots::attribute::read;
 use anyhow::{Context, Result};
+use luna_client::snapshots::attribute::read;
 use luna_format::BLOCK_U64;
 use rustix::io::Errno;
 use serde::{Deserialize, de::DeserializeOwned};

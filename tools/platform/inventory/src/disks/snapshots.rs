@@ -1,8 +1,8 @@
 //! The snapshots of a volume. The daemon says which files are snapshots, and their names say which images they belong to.
 
 use super::disk::Disk;
-use crate::escape::{lossy_optional_path, lossy_path};
-use crate::snapshots::names::possible_images;
+use luna_client::escape::{lossy_optional_path, lossy_path};
+use luna_client::snapshots::names::possible_images;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -1,10 +1,10 @@
 //! The files that a VM needs. Every job has [`crate::vms`] find them on each run.
 
-use super::defect::Defect;
-use crate::snapshots::attribute::token;
-use crate::snapshots::names::dir_of;
+use crate::defect::Defect;
 use crate::vms::GuestNumber;
 use anyhow::{Context, Result};
+use luna_client::snapshots::attribute::token;
+use luna_client::snapshots::names::dir_of;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};

@@ -6,15 +6,15 @@
 
 use super::catalog::Catalog;
 use super::resolver::{Place, Resolver};
-use crate::escape::escaped;
-use crate::failure::one_line;
-use crate::file_locks::has_lock;
-use crate::images::{Entry, Format, Policy, has_image_extension, is_medium, lost_writes, references_as};
 use crate::jobs::{JobStore, STORE_DIRECTORY};
-use crate::local_time::now_ms;
-use crate::snapshots::names::{dir_of, image_of};
-use crate::{concurrent, mounts, progress};
 use anyhow::{Context, Result, bail};
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::file_locks::has_lock;
+use luna_client::images::{Entry, Format, Policy, has_image_extension, is_medium, lost_writes, references_as};
+use luna_client::local_time::now_ms;
+use luna_client::snapshots::names::{dir_of, image_of};
+use luna_client::{concurrent, mounts, progress};
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::btree_map::Entry::{Occupied, Vacant};
@@ -218,7 +218,7 @@ pub fn overlays_beside(image: &Path) -> Result<Vec<PathBuf>> {
     let builds_on_image = |file: &PathBuf| {
         let references = Format::of_name(file).and_then(|format| references_as(file, format).ok()).unwrap_or_default();
         let mut backing_files = references.iter().filter(|reference| !reference.is_written);
-        backing_files.any(|backing| crate::images::vm::resolve_reference(file, &backing.name) == image)
+        backing_files.any(|backing| crate::vm_files::resolve_reference(file, &backing.name) == image)
     };
     let files = Policy::Schedule.list(directory).with_context(|| format!("cannot read {}", escaped(directory)))?.files;
     Ok(files.into_iter().map(|file| file.path).filter(builds_on_image).collect())

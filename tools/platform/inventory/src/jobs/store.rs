@@ -5,15 +5,15 @@
 //! - A file is replaced atomically. A lock is an flock, which Luna applies on all hosts and releases when it recovers a failed one.
 
 use super::record::{Disk, Job, JobKind, Record};
-use crate::escape::escaped;
-use crate::held_locks::HeldLock;
-use crate::images::is_medium;
-use crate::images::vm::{FileId, Role, VmFiles};
-use crate::local_time::now_ms;
-use crate::mounts::{self, Mount};
-use crate::replacement::{Durability, LockCheck, Replacement};
 use crate::short_hash::short_hash;
+use crate::vm_files::{FileId, Role, VmFiles};
 use anyhow::{Context, Result, ensure};
+use luna_client::escape::escaped;
+use luna_client::held_locks::HeldLock;
+use luna_client::images::is_medium;
+use luna_client::local_time::now_ms;
+use luna_client::mounts::{self, Mount};
+use luna_client::replacement::{Durability, LockCheck, Replacement};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fs::{self, DirBuilder, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
@@ -193,7 +193,7 @@ impl JobStore {
         self.create()?;
         let path = self.path(&format!("{name}.lock"));
         let context = || format!("cannot lock {}", escaped(&path));
-        let flags = crate::lock_urgency::open_flags().bits() as i32;
+        let flags = luna_client::lock_urgency::open_flags().bits() as i32;
         let file =
             File::options().write(true).create(true).truncate(false).mode(0o600).custom_flags(flags).open(&path).with_context(context)?;
         match file.try_lock() {

@@ -3,10 +3,10 @@
 //! Invariant: it covers a defined guest only if it lists an image of that guest. Neither a copy that goes into production nor a later VM in
 //! the same directory therefore stays unprotected.
 
-use super::vm::FileId;
-use crate::escape::escaped;
 use crate::jobs::read_trusted;
+use crate::vm_files::FileId;
 use anyhow::{Context, Result};
+use luna_client::escape::escaped;
 use std::fs::{self, File, Metadata};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;

@@ -4,8 +4,8 @@
 //! Invariant: nothing here opens a file on the volume.
 
 use super::disk::{Disk, Opener};
-use crate::paste::{self, word};
-use crate::{mounts, processes};
+use luna_client::paste::{self, word};
+use luna_client::{mounts, processes};
 use luna_control::disks::OpenDisk;
 use luna_sys::process::inode_of;
 use luna_sys::procfs;
@@ -97,7 +97,7 @@ pub fn explain(dir: &Path, disks: &[Disk], own: &str) -> String {
         "\nThe data of a deleted image is lost when the last process closes it. To rescue it, pause its VM, run the command below, \
          and only then stop the VM. Anything written after the command is not in the new image. For a clean guest shutdown, see {}, \
          \"An image was deleted\"\n{ways}",
-        crate::manual::page("troubleshooting.md")
+        luna_client::manual::page("troubleshooting.md")
     )
 }
 
@@ -119,8 +119,8 @@ fn free_name(dir: &Path, disk: &Disk) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::escape::escaped;
-    use crate::temporary::Scratch;
+    use luna_client::escape::escaped;
+    use luna_client::temporary::Scratch;
     use std::{fs::File, os::unix::fs::MetadataExt};
 
     #[test]

@@ -1,9 +1,9 @@
 //! Restores the symbolic links through which a VM reaches its files.
 
-use crate::escape::escaped;
-use crate::progress;
-use crate::temporary::hidden_name;
 use anyhow::{Context, Result, ensure};
+use luna_client::escape::escaped;
+use luna_client::progress;
+use luna_client::temporary::hidden_name;
 use std::path::{Path, PathBuf};
 
 /// The content of a link in a copy below `root`, which has these relative paths. An absolute link would lead from a test copy to the real disk.

@@ -5,9 +5,9 @@
 //! - A file has at most one owner, whose jobs snapshot and replicate it. For other VMs it is a dependency.
 
 use super::description::Description;
-use crate::images::Format;
 use crate::jobs::JobStore;
 use anyhow::Result;
+use luna_client::images::Format;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;

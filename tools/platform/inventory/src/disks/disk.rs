@@ -1,6 +1,6 @@
 //! What `luna disks` shows of one disk.
 
-use crate::escape::lossy_path;
+use luna_client::escape::lossy_path;
 use serde::Serialize;
 use std::path::PathBuf;
 

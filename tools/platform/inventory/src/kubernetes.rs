@@ -4,8 +4,8 @@
 //!
 //! Invariant: when its PersistentVolume is bound to another claim, only the `NAMESPACE` in that path changes.
 
-use crate::escape::escaped;
 use anyhow::bail;
+use luna_client::escape::escaped;
 use luna_format::attribute::CSI_RECORD;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;

@@ -2,9 +2,9 @@
 //!
 //! Invariant: a figure that could not be counted is unknown, and no other figure takes its place.
 
-use crate::size::human;
-use crate::snapshots::attribute::read;
 use anyhow::{Context, Result};
+use luna_client::size::human;
+use luna_client::snapshots::attribute::read;
 use luna_format::attribute::{SPACE, SPACE_NOW, SPACE_QUICK, Space};
 use rustix::io::Errno;
 use std::path::Path;
