@@ -11,7 +11,7 @@ use super::creating::Creation;
 use super::features;
 use super::locking::WantedLock;
 use super::locks::{self, END_OF_FILE, LockRequest, OnConflict};
-use super::opening::{fopen_flags, open_checked};
+use super::opening::{fopen_flags, note_release, open_checked};
 use super::request::{FuseHandler, RunOn};
 use super::resend::{FAILED_HANDLE, is_resent};
 use super::signals::is_killed;
@@ -293,13 +293,14 @@ impl Filesystem for FuseHandler {
         let id = request.id;
         let how = OpenMode::from_flags(flags.0);
         let known = Arc::clone(&self.known);
+        let known_at_reply = Arc::clone(&self.known);
         let ticket = request.ticket.clone();
         request.run_work(
             RunOn::FuseThread,
             move |fs, wait| open_checked(fs, &known, ino, how, wait, &ticket),
             move |fs, got| match (got, reply.take()) {
                 (Ok(file), Some(reply)) => {
-                    let flags = fopen_flags(&file);
+                    let flags = fopen_flags(&known_at_reply, &file);
                     let is_damaged = !is_whole(&file);
                     let handle = FileHandle(fs.add_unused_handle(file, id));
                     if is_damaged {
@@ -411,6 +412,7 @@ impl Filesystem for FuseHandler {
         let request = self.begin();
         // This includes the owner of flock(2) locks.
         if let Some(file) = request.file(fh) {
+            note_release(&self.known, &file);
             for owner in self.owners.remove_handle(file.ino(), fh.0) {
                 locks::release_owner(&self.fs, &file.inode, fh.0, owner, || ());
             }

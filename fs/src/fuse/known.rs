@@ -33,6 +33,9 @@ pub(super) struct KnownInode {
     /// A successor does not know this.
     #[serde(skip)]
     is_file: bool,
+    /// It is a snapshot, and the kernel has dropped all pages from before it became one. A successor does not know this either.
+    #[serde(skip)]
+    has_final_pages: bool,
 }
 
 /// The inodes that the kernel knows.
@@ -54,7 +57,13 @@ impl KnownInodes {
 
     /// Adds an inode that an earlier daemon has told the kernel about.
     pub(super) fn inherit(&self, ino: Ino, generation: u64) {
-        self.all.lock().entry(ino).or_insert(KnownInode { generation, readers: Readers::of(0, 0, 0), lookups: 1, is_file: false });
+        self.all.lock().entry(ino).or_insert(KnownInode {
+            generation,
+            readers: Readers::of(0, 0, 0),
+            lookups: 1,
+            is_file: false,
+            has_final_pages: false,
+        });
     }
 
     /// Checks an inode that is not in the table. If a daemon that knew it has failed, ESTALE makes the kernel look it up again.
@@ -66,8 +75,15 @@ impl KnownInodes {
     pub(super) fn add_lookup(&self, a: &Attr) {
         let mut known = self.all.lock();
         let readers = Readers::of(a.mode, a.uid, a.gid);
-        let inode = known.entry(a.ino).or_insert(KnownInode { generation: a.generation, readers, lookups: 0, is_file: false });
+        let inode = known.entry(a.ino).or_insert(KnownInode {
+            generation: a.generation,
+            readers,
+            lookups: 0,
+            is_file: false,
+            has_final_pages: false,
+        });
         if inode.generation <= a.generation {
+            inode.has_final_pages &= inode.generation == a.generation;
             inode.generation = a.generation;
             inode.readers = readers;
             inode.is_file = !op::is_dir(a.mode);
@@ -83,6 +99,18 @@ impl KnownInodes {
         if let Some(inode) = self.all.lock().get_mut(&a.ino).filter(|inode| inode.generation == a.generation) {
             inode.readers = Readers::of(a.mode, a.uid, a.gid);
         }
+    }
+
+    /// Call this when the kernel closes a cached handle of a snapshot. Its open has dropped any older pages, and the content never changes.
+    pub(super) fn note_final_pages(&self, ino: Ino, generation: u64) {
+        if let Some(inode) = self.all.lock().get_mut(&ino).filter(|inode| inode.generation == generation) {
+            inode.has_final_pages = true;
+        }
+    }
+
+    /// Whether all pages that the kernel may have of this file are valid, even without its lock.
+    pub(super) fn has_final_pages(&self, ino: Ino) -> bool {
+        self.all.lock().get(&ino).is_some_and(|inode| inode.has_final_pages)
     }
 
     /// The kernel forgets `lookups` replies.

@@ -20,12 +20,19 @@ use std::sync::atomic::Ordering;
 pub(super) type Opened = Result<(Attr, Arc<OpenFile>), FsError>;
 
 /// Tells the kernel whether to use its page cache for a handle.
-pub(super) fn fopen_flags(file: &OpenFile) -> FopenFlags {
+pub(super) fn fopen_flags(known: &KnownInodes, file: &OpenFile) -> FopenFlags {
     if !file.how.cached {
         return FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
     }
     // Pages filled while the inode is in use are invalidated in time. Older ones may be stale: without this flag the kernel drops them.
-    if file.inode.pages.is_present() { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() }
+    if file.inode.pages.is_present() || known.has_final_pages(file.ino()) { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() }
+}
+
+/// Lets the kernel keep the pages of a snapshot from now on. libvirt reads the header of each one in a pool at every refresh.
+pub(super) fn note_release(known: &KnownInodes, file: &OpenFile) {
+    if file.how.cached && file.inode.is_snapshot.load(Ordering::Acquire) {
+        known.note_final_pages(file.ino(), file.inode.generation.load(Ordering::Acquire));
+    }
 }
 
 /// Opens a file and checks that its inode number was not reused. The check comes second, because an open file keeps its number.

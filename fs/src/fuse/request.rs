@@ -400,7 +400,7 @@ impl FuseRequest<'_> {
             (Ok((a, file)), Some(reply)) => {
                 known.add_lookup(&a);
                 *file.name.lock() = name;
-                let flags = fopen_flags(&file);
+                let flags = fopen_flags(&known, &file);
                 let fh = FileHandle(fs.add_handle(file, id));
                 reply.send(|reply| reply.created(&NO_TTL, &attr(&a, root), convert::generation(&a), fh, flags));
             }
