@@ -61,7 +61,7 @@ pub enum LunsError {
     /// Some LUNs are copies, and others are originals.
     #[error(
         "{copy} is a copy ({mismatch}), whereas {original} is an original; connect the missing LUN, or give mount or fsck '-o lun=PATH'; \
-         if the copy replaces its original, run 'luna resignature --original' with all LUNs of the volume"
+         if the copy replaces its original, run 'luna resignature --original LUN' with all LUNs of the volume"
     )]
     Mixed {
         /// Name of a copy.

@@ -2,6 +2,7 @@
 
 use super::entry::{Entry, has_image_extension};
 use crate::escape::escaped;
+use crate::snapshots::hidden;
 use anyhow::{Context, Result};
 use luna_format::image::MIN_IMAGE_BYTES;
 use std::collections::BTreeSet;
@@ -19,6 +20,8 @@ pub enum Policy {
     LargeFiles,
     /// Large files and small images at any depth, but nothing hidden and nothing in `lost+found`.
     Schedule,
+    /// The same, and the [hidden snapshots](hidden) of the policies.
+    ScheduleWithSnapshots,
     /// All visible files of a single directory, because a failover also needs the VM's configuration.
     Replication,
 }
@@ -40,8 +43,8 @@ impl Policy {
         match self {
             _ if self.ignores(&file.path) => Ok(false),
             Self::AllFiles => file.is_on_volume_with(0),
-            Self::Schedule if has_image_extension(&file.path) => Ok(true),
-            Self::Schedule => Ok(file.is_on_volume_with(MIN_IMAGE_BYTES)? || file.is_overlay()?),
+            Self::Schedule | Self::ScheduleWithSnapshots if has_image_extension(&file.path) => Ok(true),
+            Self::Schedule | Self::ScheduleWithSnapshots => Ok(file.is_on_volume_with(MIN_IMAGE_BYTES)? || file.is_overlay()?),
             Self::LargeFiles => file.is_on_volume_with(MIN_IMAGE_BYTES),
             Self::Replication => Ok(true),
         }
@@ -49,15 +52,22 @@ impl Policy {
 
     /// Whether the feature passes over this file or directory because it is hidden.
     pub fn ignores(self, path: &Path) -> bool {
-        matches!(self, Self::Schedule | Self::Replication) && path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+        let name = path.file_name().unwrap_or_default();
+        match self {
+            Self::AllFiles | Self::LargeFiles => false,
+            Self::ScheduleWithSnapshots if name == hidden::DIRECTORY => false,
+            Self::Schedule | Self::ScheduleWithSnapshots | Self::Replication => name.as_encoded_bytes().starts_with(b"."),
+        }
     }
 
     fn enters(self, directory: &DirEntry, device: u64) -> bool {
         match self {
             Self::Replication => false,
-            Self::Schedule if directory.file_name() == "lost+found" => false,
+            Self::Schedule | Self::ScheduleWithSnapshots if directory.file_name() == "lost+found" => false,
             // A schedule must fail for a directory that it cannot examine, or its VM would silently go without snapshots.
-            _ => directory.metadata().map_or(self == Self::Schedule, |metadata| metadata.dev() == device),
+            _ => directory
+                .metadata()
+                .map_or(matches!(self, Self::Schedule | Self::ScheduleWithSnapshots), |metadata| metadata.dev() == device),
         }
     }
 

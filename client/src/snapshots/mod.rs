@@ -8,6 +8,7 @@ pub mod changes;
 pub mod chunks;
 pub mod content_filter;
 pub mod create;
+pub mod hidden;
 pub mod names;
 pub mod new_file;
 pub mod quiesce;

@@ -503,7 +503,7 @@ fn check_export(what: &str, options: &OpenOptions, geometry: &Geometry) -> Resul
     if options.need_multi_conn && !geometry.multi_conn {
         return refused(
             "the server does not promise that several connections see the same data (CAN_MULTI_CONN), so several hosts cannot share it; \
-             use 'luna serve', nbdkit, or qemu-nbd with --persistent --shared=0",
+             switch to 'luna serve', nbdkit, or qemu-nbd with --persistent --shared=0",
         );
     }
     if options.need_multi_conn && geometry.read_only {

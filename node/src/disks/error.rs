@@ -96,7 +96,7 @@ pub enum AttachError {
     #[error("the image is being detached; try again")]
     Detaching,
     /// Somebody on the named host holds a lock that conflicts with `--lock`.
-    #[error("the image is in use on {0}, by a VM, a process or a locked attachment; stop it or run 'luna detach' there")]
+    #[error("the image is in use on {0}, by a VM, a process or a locked attachment; stop it or run 'luna detach IMAGE' there")]
     Locked(String),
     /// The lock of `--lock` could not be requested.
     #[error("cannot lock the image: {0}")]

@@ -162,7 +162,7 @@ fn find_obstacle(mount: &MountState, can_resend: bool) -> Option<String> {
         return Some(format!("Linux {kernel} is not known to resend FUSE requests safely; {}", kernel_advice(&kernel)));
     }
     if let Some(lun) = luns.iter().find(|lun| lun.instance.is_none() && !matches!(lun.address.parse(), Ok(LunSpec::Path(_)))) {
-        return Some(format!("the NBD server of {} cannot prove that it has kept its write cache; use 'luna serve'", lun.address));
+        return Some(format!("the NBD server of {} cannot prove that it has kept its write cache; switch to 'luna serve'", lun.address));
     }
     if luna_lun::has_refused_flush() {
         return Some(REFUSED_FLUSH.into());

@@ -216,6 +216,8 @@ fn the_daemon_sums_up_a_chain_of_snapshots_like_the_client() -> Result {
     ensure!(each["disks"][0]["snapshots_reclaimable"] == bytes, "{chain} differs from {each}");
     let table = disks()?;
     ensure!(table.contains(&format!(" 3: {:.1} MiB", bytes as f64 / f64::from(1 << 20))), "{table}");
+    let with_image = chain["blocks_with_image"].as_u64().context("no total with the image")? * luna_format::BLOCK_U64;
+    ensure!(each["disks"][0]["reclaimable"] == with_image, "{chain} differs from {each}");
     // The names no longer match the chain.
     std::fs::rename(volume.snapshot(1), volume.cluster.path(0, "renamed"))?;
     std::fs::File::create_new(volume.snapshot(1))?.set_len(GIB)?;

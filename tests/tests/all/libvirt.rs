@@ -130,7 +130,7 @@ fn run_page(layer: &Path, way: &str, other: &str) -> Result {
     lock_ends_with_qemu(&hosts)?;
     guide.run("Snapshots and clones")?;
     hosts.guest_writes()?;
-    let clone = machines.all[1].path("/srv/vms/vm2.raw");
+    let clone = machines.all[1].path("/srv/vms/vm2/vm1.raw");
     let start = records(&clone)?;
     wait_until("records of the clone", Duration::from_mins(1), || has(&clone, start.last + 3))?;
     guide.run("Protect the VMs")?;
@@ -162,10 +162,10 @@ luna backup init /tmp/backups
 luna backup run /srv/vms --to /tmp/backups
 virsh destroy vm2
 virsh undefine vm2
-rm /srv/vms/vm2.*
+rm -r /srv/vms/vm2
 luna backup restore /tmp/backups vm2 --register";
     host.sh(script)?.ok("the restore")?;
-    let disk = host.path("/srv/vms/vm2.raw");
+    let disk = host.path("/srv/vms/vm2/vm1.raw");
     let restored = records(&disk)?;
     host.sh("virsh start vm2")?.ok("starting the restored guest")?;
     wait_until("records of the restored guest", Duration::from_mins(1), || has(&disk, restored.last + 3))?;

@@ -120,6 +120,9 @@ pub struct Report {
     pub vms: Vec<Vm>,
     /// A sentence for each host whose VMs would not all find a place if it failed.
     pub shortfalls: Vec<String>,
+    /// A sentence for each VM that has moved to a volume without HA, and is not excluded.
+    #[serde(default)]
+    pub departures: Vec<String>,
     /// A host that is silent on both the LUN and the network loses its VMs after this time. `None` if it gets the whole failover time.
     #[serde(default)]
     pub quick_restart_ms: Option<u64>,
@@ -312,6 +315,14 @@ fn shortfall(volume: &Volume, survey: &Survey, host: &str) -> Option<String> {
     Some(format!("if {host} failed, {} would stay down, because {}{others}", first.profile.name, hindrance_text(volume, first, hindrance)))
 }
 
+fn departure(volume: &Volume, record: &Record) -> Option<String> {
+    let Some(Obstacle::ForeignDisk(disk)) = record.obstacle() else { return None };
+    let name = &record.profile.name;
+    let exclude = format!("luna ha {} {} --exclude", paste::path(&volume.root), paste::word(name));
+    (record.profile.foreign_file.is_none() && !record.settings.is_excluded)
+        .then(|| format!("{name} has moved to a volume without HA, with its disk {disk}; enable HA there, or run: {exclude}"))
+}
+
 fn timing_text(volume: &Volume, survey: &Survey) -> String {
     let failover_s = volume.status.timing.failover / 1000;
     let root = paste::path(&volume.root);
@@ -384,6 +395,7 @@ impl Report {
             hosts,
             vms,
             shortfalls,
+            departures: survey.cluster.records.values().filter_map(|record| departure(volume, record)).collect(),
             quick_restart_ms: volume.quick_restart_ms(&survey.policy),
             timing: timing_text(volume, survey),
             overcommit_percent: survey.policy.overcommit_percent.unwrap_or(100),
@@ -394,7 +406,7 @@ impl Report {
     /// Whether a VM is down, or might not come back after a failure.
     pub fn needs_attention(&self) -> bool {
         let has_problem = self.hosts.iter().any(|host| !host.problems.is_empty());
-        has_problem || !self.shortfalls.is_empty() || self.vms.iter().any(|vm| vm.state.needs_attention())
+        has_problem || !self.shortfalls.is_empty() || !self.departures.is_empty() || self.vms.iter().any(|vm| vm.state.needs_attention())
     }
 
     /// The number of VMs in a state.

@@ -141,14 +141,20 @@ impl<'a> Counter<'a> {
         }
         let version = self.version(ino)?;
         let dropped = self.count_dropped(ino, &version, question.parse().map_err(|_| INVALID_NAME)?)?;
-        let origin = (version.origin != 0).then(|| self.version(version.origin)).transpose()?;
-        let offered = origin.map_or(0, |origin| origin.blocks - u64::from(origin.xattr_block != 0));
-        let inherited = offered.saturating_sub(dropped.inherited + dropped.owned);
-        let owned = version.blocks.saturating_sub(inherited) + dropped.list + 1;
+        let owned = self.owned_blocks(&version, &dropped)?;
         Ok(format!(r#"{{"owned":{owned},"swept":{}}}"#, dropped.owned + dropped.unused))
     }
 
-    /// The nearest ancestors that have a name, the size of an image and no other child, and the blocks that deleting all of them frees.
+    /// The blocks that deleting a version frees once it has no children.
+    fn owned_blocks(&self, version: &Inode, dropped: &SweepCount) -> Result<u64, FsError> {
+        let origin = (version.origin != 0).then(|| self.version(version.origin)).transpose()?;
+        let offered = origin.map_or(0, |origin| origin.blocks - u64::from(origin.xattr_block != 0));
+        let inherited = offered.saturating_sub(dropped.inherited + dropped.owned);
+        Ok(version.blocks.saturating_sub(inherited) + dropped.list + 1)
+    }
+
+    /// The nearest ancestors that have a name, the size of an image and no other child, and the blocks that deleting all of them frees, without
+    /// the image and with it. The second figure is null if it would include blocks of a deleted ancestor.
     fn describe_chain(&self, image: Ino) -> Result<String, FsError> {
         let mut heirs = Vec::new();
         let mut ino = image;
@@ -166,12 +172,19 @@ impl<'a> Counter<'a> {
         }
         // Without an origin, the chain owns the blocks of every generation.
         let own_from = if oldest.origin == 0 { 0 } else { oldest.own_from };
+        let mut owned = 0;
         for (heir, fields) in &heirs {
             let dropped = self.count_dropped(*heir, fields, own_from)?;
             freed += dropped.owned + dropped.unused;
+            owned += self.owned_blocks(fields, &dropped)?;
         }
+        let with_image = if oldest.origin == 0 || self.version(oldest.origin)?.nlink > 0 {
+            (owned + self.owned_blocks(&oldest, &self.count_dropped(ino, &oldest, own_from)?)?).to_string()
+        } else {
+            "null".to_owned()
+        };
         let snapshots: Vec<Ino> = heirs.iter().map(|(_, fields)| fields.origin).collect();
-        Ok(format!(r#"{{"snapshots":{snapshots:?},"freed_blocks":{freed}}}"#))
+        Ok(format!(r#"{{"snapshots":{snapshots:?},"freed_blocks":{freed},"blocks_with_image":{with_image}}}"#))
     }
 
     /// The exclusive and the shared blocks. `docs/internals/snapshots.md` has the rules for each deletion.

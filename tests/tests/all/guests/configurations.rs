@@ -28,6 +28,7 @@ fn save(host: &Host, directory: &Path) -> Result {
         store: &store,
         found: &[],
         only: None,
+        skips_unchanged: false,
         is_for_copy: false,
         interest: &|_| Interest::Wanted,
         is_protected_elsewhere: &|_, _| None,

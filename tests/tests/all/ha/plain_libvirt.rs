@@ -180,6 +180,28 @@ const COMMANDS: &[Command] = &[
          OPTIONS; virsh define $dir/kept.xml",
         &["true", "sleep 2"],
     ),
+    // Only the twin on Luna gets these two, so they must leave no trace in libvirt or in the disks.
+    command(
+        3,
+        Needs::Nothing,
+        r#"[[ $dir == /srv/* ]] || exit 0
+           name=$(virsh -q domname $vm)
+           luna vm snapshot /srv/vms $name --name v$step
+           luna vm clone /srv/vms $name copy$step-$vm OPTIONS
+           virsh start copy$step-$vm; virsh destroy copy$step-$vm; luna vm delete /srv/vms copy$step-$vm --yes
+           luna vm snapshot /srv/vms $name --delete v$step"#,
+        &["", "--at v$step"],
+    ),
+    command(
+        2,
+        Needs::Off,
+        r#"[[ $dir == /srv/* && $(virsh -q dominfo $vm) =~ State:\ +shut\ off.*Managed\ save:\ +no ]] || exit 0
+           name=$(virsh -q domname $vm)
+           luna vm snapshot /srv/vms $name --name v$step
+           qemu-io -c "write -q -P 255 0 4k" $(image sda)
+           luna vm rollback /srv/vms $name --at v$step"#,
+        &[],
+    ),
     command(2, Needs::Nothing, "[[ $dir != /srv/* ]] || luna protect /srv/vms --run || true", &[]),
 ];
 

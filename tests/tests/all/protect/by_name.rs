@@ -133,6 +133,12 @@ fn a_backed_up_vm_shows_its_space_and_its_deletion_ends_only_its_own_alarm() -> 
     ensure!(!disks.contains(".luna-protect"), "{disks}");
     let list = lab.json("vm list VOLUME")?;
     ensure!(list["vms"][1]["reclaimable"].as_u64().is_some_and(|bytes| (20 * MIB..21 * MIB).contains(&bytes)), "{list}");
+    for line in ["disks VOLUME", "disks VOLUME/images/web.raw"] {
+        let disks = lab.json(line)?["disks"].as_array().cloned().unwrap_or_default();
+        // The backup also keeps a snapshot of the saved definition, and one of its description.
+        let with_definition = disks.last().and_then(|web| web["reclaimable"].as_u64()).map(|bytes| bytes + 2 * 4096);
+        ensure!(with_definition == list["vms"][1]["reclaimable"].as_u64(), "{disks:?} differs from {list}");
+    }
 
     fs::remove_file(lab.path("images/lost.raw"))?;
     fs::remove_file(host.root.join("etc/libvirt/qemu/lost.xml"))?;
@@ -196,5 +202,44 @@ fn a_deletion_takes_no_vm_by_a_guess_and_nothing_that_a_kept_file_builds_on() ->
     fs::remove_file(lab.path("images/test/disk.raw"))?;
     create_images(&lab, &["images/test/disk.raw"])?;
     ensure!(ok(&host, "vm delete VOLUME prod --yes")?.contains("not known to be the file") && lab.path("images/test/disk.raw").exists());
+    lab.finish()
+}
+
+#[test]
+fn a_vm_that_has_moved_to_a_volume_without_a_policy_stays_a_problem_there() -> Result {
+    let lab = Lab::new("by-name-moved", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/db.raw", "images/web.raw", "images/scratch.raw"])?;
+    create_images(&lab, &["images/100/vm-100-disk-0.raw"])?;
+    let configure = |storage: &str| {
+        host.write("etc/pve/nodes/first/qemu-server/100.conf", &format!("smbios1: uuid=a\nscsi0: {storage}:100/vm-100-disk-0.raw\n"))
+    };
+    configure("vms")?;
+    for name in ["db", "scratch", "web"] {
+        host.define(name, "", &[disk("vda", "raw", &format!("VOLUME/images/{name}.raw"))])?;
+    }
+    ok(&host, "protect VOLUME/images --snapshots daily=1 --run")?;
+    ok(&host, "protect VOLUME/images/scratch --exclude")?;
+    for name in ["db", "scratch", "web"] {
+        tool("mv", &[lab.expand(&format!("VOLUME/images/{name}.raw")), lab.expand("REMOTE")])?;
+        host.define(name, "", &[disk("vda", "raw", &format!("REMOTE/{name}.raw"))])?;
+    }
+    fs::create_dir_all(lab.expand("REMOTE/images/100"))?;
+    tool("mv", &[lab.expand("VOLUME/images/100/vm-100-disk-0.raw"), lab.expand("REMOTE/images/100")])?;
+    fs::remove_dir_all(lab.path("images/100"))?;
+    configure("slow")?;
+    host.run("protect VOLUME/images --run")?;
+    ok(&host, "protect VOLUME --forget")?;
+
+    let moved = || -> Result<Vec<bool>> {
+        let status = lab.ok("status REMOTE")?.out;
+        Ok(["100", "db", "scratch", "web"].map(|name| status.contains(&format!("{name} was protected on"))).to_vec())
+    };
+    ensure!(moved()? == [true, true, false, true], "{}", lab.ok("status REMOTE")?.out);
+    lab.fails("protect REMOTE", &lab.expand("luna protect REMOTE/db.raw --exclude"))?;
+    ok(&host, "protect REMOTE/db.raw --exclude")?;
+    ensure!(moved()? == [true, false, false, true]);
+    ok(&host, "protect REMOTE --snapshots daily=1 --run")?;
+    ensure!(moved()? == [false; 4]);
     lab.finish()
 }

@@ -27,7 +27,7 @@ fn regrouping_a_directory_loses_no_history_and_raises_no_alarm() -> Result {
     host.protect("VOLUME --run", &["images/a protected", "images/b protected"])?;
     let records = lab.path(".luna-protect").read_dir()?.flatten().filter(|entry| entry.file_name().to_string_lossy().ends_with(".job"));
     ensure!(records.count() == 6, "the jobs of the directory were not forgotten");
-    let snapshots = lab.path("images").read_dir()?.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with("a.raw@"));
+    let snapshots = lab.path("images/.luna-snapshots/a.raw.d").read_dir()?;
     ensure!(snapshots.count() == 2);
     expect_backup(&lab, "images", "images/b.raw")?;
 

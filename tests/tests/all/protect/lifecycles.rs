@@ -1,4 +1,4 @@
-//! Guests are created, cloned, moved, renamed, restored and destroyed at random, and the jobs run between the steps that a platform takes for that.
+//! Guests are created, cloned, moved, renamed, rolled back, restored and destroyed at random, and the jobs run between the steps that a platform takes for that.
 //! The order of those steps is in `docs/internals/assumptions.md`. `LUNA_SEED` selects another history.
 //!
 //! The test knows whose each copy is. After each run of the jobs:
@@ -248,6 +248,33 @@ impl Site<'_> {
         self.define(index, "")
     }
 
+    /// Luna's own commands for a domain. The clone is another guest, and neither it nor the rollback changes who the original is.
+    fn snapshot_and_clone(&mut self, index: usize, place: Option<&'static str>) -> Result {
+        let original = self.guests[index].clone();
+        let snapshot = format!("--name before{}", self.next());
+        self.luna_vm(&format!("snapshot VOLUME {} {snapshot}", original.name))?;
+        scribble(&self.lab.path("images").join(original.place).join(&original.disks[0]), 0, 4096, self.next().into())?;
+        self.luna_vm(&format!("rollback VOLUME {}", original.name))?;
+        let Some(place) = place.filter(|place| !self.lab.path("images").join(place).exists()) else { return Ok(()) };
+        // Its directory gets its name.
+        let clone = Guest { serial: self.next(), place, name: place.to_owned(), ..original.clone() };
+        self.guests.push(clone);
+        self.luna_vm(&format!("clone VOLUME {} {place} --into VOLUME/images", original.name))?;
+        self.run_jobs("--run")?;
+        self.delete_by_name(self.guests.len() - 1)
+    }
+
+    fn delete_by_name(&mut self, index: usize) -> Result {
+        self.run_jobs("--run")?;
+        let guest = self.guests.remove(index);
+        self.luna_vm(&format!("delete VOLUME {} --yes", guest.name))
+    }
+
+    fn luna_vm(&mut self, arguments: &str) -> Result {
+        self.run(&format!("vm {arguments}"))?.ok(arguments)?;
+        self.step(&format!("luna vm {arguments}"))
+    }
+
     /// A guest returns to any backup of its own, and a backup of another one never replaces it.
     fn restore(&mut self) -> Result {
         let with_definition = Vec::from_iter(self.backups.iter().filter(|(_, backup)| backup.guest.is_some()));
@@ -276,6 +303,8 @@ impl Site<'_> {
         match (self.rng.u32(..12), free, index) {
             (choice @ 0..=3, Some(place), _) | (choice, Some(place), None) => self.create(kind, place, choice % 2 == 0),
             (_, None, None) => Ok(()),
+            (5, _, Some(index)) if kind == Kind::Domain => self.delete_by_name(index),
+            (10, _, Some(index)) if kind == Kind::Domain => self.snapshot_and_clone(index, free),
             (0..=5, _, Some(index)) => self.destroy(index),
             (6, _, Some(index)) => self.move_disk(index),
             (7, _, Some(index)) => self.define_anew(index),

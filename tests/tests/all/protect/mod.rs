@@ -7,6 +7,7 @@ mod contents;
 mod definitions;
 mod deletions;
 mod firmware;
+mod hidden_snapshots;
 mod histories;
 pub(crate) mod lab;
 mod layouts;

@@ -5,6 +5,7 @@ use crate::output::created;
 use anyhow::Result;
 use luna_client::lun_check::require_lun_of;
 use luna_client::snapshots::names::dir_of;
+use luna_client::snapshots::names::locate;
 use luna_client::snapshots::new_file::{self, NewFile, NewKind, make_durable};
 use luna_client::snapshots::source::Source;
 use std::path::PathBuf;
@@ -34,7 +35,8 @@ pub struct CloneArgs {
 /// Runs the command.
 pub fn run(args: &CloneArgs) -> Result<()> {
     let _lun = args.targets.first().map(|target| require_lun_of(target, Some(args.patience.into()))).transpose()?;
-    let source = Source::open_typed(&args.source)?;
+    let path = locate(&args.source);
+    let source = Source::open_typed(&path)?;
     if args.dry_run {
         source.token()?;
         luna_client::images::lost_writes::require_none(source.path)?;

@@ -5,7 +5,7 @@ use luna_client::escape::escaped;
 use luna_client::lun_check::require_lun_of;
 use luna_client::paste;
 use luna_client::snapshots::changes::{Changes, explain};
-use luna_client::snapshots::names::{is_snapshot_beside, snapshot_of};
+use luna_client::snapshots::names::{is_snapshot_beside, locate, snapshot_of};
 use serde::Serialize;
 use std::io::{BufWriter, ErrorKind, Write, stdout};
 use std::path::PathBuf;
@@ -59,7 +59,7 @@ fn chosen(args: &DiffArgs) -> (PathBuf, PathBuf) {
             return (snapshot, disk.clone());
         }
     }
-    (one.clone(), other.clone())
+    (locate(one), locate(other))
 }
 
 fn print_differences(args: &DiffArgs) -> Result<()> {

@@ -31,7 +31,8 @@ use std::path::{Path, PathBuf};
   IOPS, MiB/s, LATENCY  I/O from all hosts during the last two seconds
   USED                  allocated space, including blocks shared with snapshots and clones
   EXCLUSIVE             space that would be freed by deleting only this file
-  SNAPSHOTS             the number of snapshots named IMAGE@NAME in the same directory, and what deleting all of them frees
+  SNAPSHOTS             the number of its snapshots, with those that backups keep, and what deleting all of them frees
+  FREES                 space that would be freed by deleting the image with all its snapshots
 
 A directory selects the images in and below it. A name or ID selects the disks of that VM, whatever their size; that needs root, and a \
 host with one volume.
@@ -225,6 +226,7 @@ fn print(disks: &[Disk]) {
         right("USED", 10),
         right("EXCLUSIVE", 10),
         right("SNAPSHOTS", 15),
+        right("FREES", 10),
         fitted("IMAGE"),
     ];
     let rows = disks.iter().map(|d| {
@@ -241,7 +243,19 @@ fn print(disks: &[Disk]) {
         let rate = format!("{:.1}", d.bytes_per_s / 1_048_576.0);
         let claim = d.claim.as_ref().map_or_default(|claim| format!(" (claim {})", escaped(claim)));
         let name = escaped(&d.file) + &claim + if d.deleted { " (deleted)" } else { "" };
-        [writer, since, format!("{iops:.0}"), rate, latency, human(d.size), human(d.used), human_or_unknown(d.exclusive), snapshots, name]
+        [
+            writer,
+            since,
+            format!("{iops:.0}"),
+            rate,
+            latency,
+            human(d.size),
+            human(d.used),
+            human_or_unknown(d.exclusive),
+            snapshots,
+            human_or_unknown(d.reclaimable),
+            name,
+        ]
     });
     table::print(columns, rows);
 }

@@ -8,12 +8,10 @@ use luna_client::lun_check::require_lun_of;
 use luna_client::paste;
 use luna_client::size::human;
 use luna_client::snapshots::changes::is_unchanged;
-use luna_client::snapshots::names::possible_images;
+use luna_client::snapshots::names::{locate, name_of, possible_images, snapshot_path};
 use luna_export::{ExportOptions, Exported, Increment, SECTOR_BYTES, export};
 use luna_guests::Superseded;
-use std::ffi::OsStr;
 use std::fs::File;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Arguments of `luna export`.
@@ -56,11 +54,16 @@ pub struct ExportArgs {
 
 /// Runs the command.
 pub fn run(args: &ExportArgs) -> Result<()> {
+    let snapshot = {
+        let _lun = require_lun_of(&args.snapshot, None)?;
+        &locate(&args.snapshot)
+    };
     if !args.ignore_overlays {
-        require_current_disk(&args.snapshot)?;
+        require_current_disk(snapshot)?;
     }
-    let increment = args.since.as_deref().zip(args.backing.as_deref()).map(|(since, backing)| Increment { since, backing });
-    report(args, &export(ExportOptions { snapshot: &args.snapshot, file: &args.file, increment, compresses: args.compress })?);
+    let since = args.since.as_deref().map(locate);
+    let increment = since.as_deref().zip(args.backing.as_deref()).map(|(since, backing)| Increment { since, backing });
+    report(args, &export(ExportOptions { snapshot, file: &args.file, increment, compresses: args.compress })?);
     Ok(())
 }
 
@@ -73,8 +76,8 @@ fn require_current_disk(snapshot: &Path) -> Result<()> {
     if !File::open(&real).is_ok_and(|file| is_unchanged(&file, &image).unwrap_or(false)) {
         return Ok(());
     }
-    let suffix = OsStr::from_bytes(&real.as_os_str().as_bytes()[image.as_os_str().len()..]);
-    let has_same_snapshot = |overlay: &Path| Path::new(&[overlay.as_os_str(), suffix].join(OsStr::new(""))).exists();
+    let name = name_of(&real, &image).unwrap_or_default();
+    let has_same_snapshot = |overlay: &Path| snapshot_path(overlay, &name).exists();
     luna_guests::Host::default().require_newest_layers(std::slice::from_ref(&image), has_same_snapshot).map_err(|error| match error.downcast() {
         Ok(Superseded { overlay, image, .. }) => anyhow!(
             "the newer data is in {}, an overlay of {}; run 'luna snapshot {} {}' and export both snapshots, or add --ignore-overlays to export \

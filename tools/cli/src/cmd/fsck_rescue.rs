@@ -57,7 +57,7 @@ pub(super) fn refusal(rescue: &Rescue, is_forced: bool) -> Result<Option<String>
     }
     let doubts = rescue.doubts.join("; ");
     if !std::io::stdin().is_terminal() {
-        return Ok(Some(format!("{doubts}. To recover the Luna volume anyway, run 'luna fsck -y --force'")));
+        return Ok(Some(format!("{doubts}. To recover the Luna volume anyway, run 'luna fsck -y --force LUN'")));
     }
     Ok((!super::user_agrees(&format!("{doubts}. Recover the Luna volume anyway?"))?).then_some(doubts))
 }

@@ -117,6 +117,7 @@ pub(super) fn failing_lines() -> Vec<Finding> {
         match outcome.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
             Ok(Ok(())) => {}
             Ok(Err(error)) if error.is::<Unreachable>() => findings.push(Finding {
+                found: format!("the LUN in line {number} of /etc/fstab is unreachable"),
                 advice: "restore the connection to the LUN; if the line is wrong, correct it, then run: systemctl daemon-reload".into(),
                 ..finding(state, &dir, number, &failure::one_line(&error))
             }),

@@ -230,6 +230,7 @@ fn print(dir: &Path, report: &Report) {
     }
     println!("reserve  {}", escaped(report.reserve()));
     report.shortfalls.iter().skip(1).for_each(|shortfall| println!("         {}", escaped(shortfall)));
+    report.departures.iter().for_each(|departure| println!("moved    {}", escaped(departure)));
     if report.vms.is_empty() {
         return println!("\nNo VM is known yet. Each one is covered once it runs on a host that is ready.");
     }

@@ -22,7 +22,7 @@ Examples:
   mount -t luna -o discard /dev/mapper/WWID /srv/vms
   luna mount /dev/mapper/snapshot /mnt/restore -o standalone
 
-To mount the volume at boot, run 'luna setup', or add a line like this to /etc/fstab:
+To mount the volume at boot, run 'luna setup LUN DIR', or add a line like this to /etc/fstab:
   LABEL=vms /srv/vms luna _netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min,on_evict";
 
 fn help() -> String {

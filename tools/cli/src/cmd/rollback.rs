@@ -13,7 +13,7 @@ use luna_client::snapshots::attribute::InUse;
 use luna_client::snapshots::attribute::{change, explain, is_snapshot};
 use luna_client::snapshots::changes::is_unchanged;
 use luna_client::snapshots::create::time_as_name;
-use luna_client::snapshots::names::{dir_of, is_snapshot_beside, snapshot_of};
+use luna_client::snapshots::names::{is_snapshot_beside, locate, name_of, named_after, snapshot_of};
 use luna_client::snapshots::rollback::{in_use, is_snapshot_of, keep_content, roll_back_to};
 use luna_client::snapshots::source::{Source, look_up};
 use luna_client::snapshots::users;
@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 hosts. The image's present content is kept as the snapshot IMAGE@before-rollback-TIME; delete that with rm when you no longer \
 need it. Other snapshots are not affected.
 
-To roll back all disks of a VM, with its definition and firmware state, use 'luna vm rollback'.
+To roll back all disks of a VM, with its definition and firmware state, use 'luna vm rollback DIR VM'.
 
 Examples:
   luna rollback /srv/vms/web.raw /srv/vms/web.raw@before-upgrade"
@@ -40,7 +40,7 @@ pub struct RollbackArgs {
     /// The disk image
     #[arg(value_name = "IMAGE")]
     pub disk: PathBuf,
-    /// A snapshot of this image: its path, or just NAME for IMAGE@NAME in the image's directory
+    /// A snapshot of this image: its path, or just NAME for IMAGE@NAME
     pub snapshot: PathBuf,
     /// Change no image; fail if the rollback would be refused after this host's processes have closed the image. Removes idle attachments on
     /// other hosts, and needs root
@@ -75,7 +75,7 @@ struct RollbackJson<'a> {
 pub fn run(args: &RollbackArgs) -> Result<()> {
     let _lun = require_lun_of(&args.disk, Some(args.patience.into()))?;
     let disk = &args.disk;
-    let snapshot = &snapshot_of(disk, &args.snapshot).unwrap_or_else(|| args.snapshot.clone());
+    let snapshot = &snapshot_of(disk, &args.snapshot).unwrap_or_else(|| locate(&args.snapshot));
     let context = || format!("cannot roll {} back to {}", escaped(disk), escaped(snapshot));
     let source = Source::open(snapshot).map_err(|e| {
         let known = list_snapshots(disk);
@@ -178,11 +178,9 @@ fn dry_run(image: &Path, snapshot: &Path, token: &str, is_json: bool) -> Result<
     Ok(())
 }
 
-/// The names of the snapshots in the directory of an image.
+/// The names of the snapshots of an image.
 fn snapshots_of(disk: &Path) -> Vec<String> {
-    let start = escaped(disk.file_name().unwrap_or_default()) + "@";
-    let files = dir_of(disk).read_dir().into_iter().flatten().flatten();
-    let mut names: Vec<String> = files.filter_map(|file| Some(escaped(file.file_name()).strip_prefix(&start)?.to_owned())).collect();
+    let mut names = Vec::from_iter(named_after(disk).unwrap_or_default().iter().filter_map(|file| name_of(file, disk)).map(escaped));
     names.sort();
     names
 }

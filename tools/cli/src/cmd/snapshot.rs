@@ -95,11 +95,12 @@ pub fn run(args: &SnapshotArgs) -> Result<()> {
     ensure!(count <= MAX_IMAGES, "cannot snapshot {count} images atomically: the limit is {MAX_IMAGES}");
     let _lun = args.disks.first().map(|disk| require_lun_of(disk, Some(args.patience.into()))).transpose()?;
     let print = if args.json { created::print_json } else { created::print_lines };
+    let location = args.dir.as_deref().map_or(create::Location::Beside, create::Location::In);
     if args.dry_run {
-        print(&create::plan(&open_sources(args, &name)?, &name, args.dir.as_deref())?, true);
+        print(&create::plan(&open_sources(args, &name)?, &name, location)?, true);
         return Ok(());
     }
-    let result = open_sources(args, &name).and_then(|sources| create::snapshots(sources, &name, args.dir.as_deref(), |_| Ok(())));
+    let result = open_sources(args, &name).and_then(|sources| create::snapshots(sources, &name, location, |_| Ok(())));
     result.iter().for_each(|snapshots| print(snapshots, false));
     new_file::remove_left(args.disks.iter().map(|disk| args.dir.as_deref().unwrap_or(dir_of(disk))));
     if let Err(error) = luna_protect::definitions::record_manual_snapshots(&result?) {

@@ -147,7 +147,7 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
     if result == Err(Errno::BUSY) {
         if state.is_some() && detach_disks(&mount.dir)? {
             result = unmount_beside_reader(&mount, flags);
-            note = " (its images are now detached; run 'luna attach' again to use them)";
+            note = " (its images are now detached; run 'luna attach IMAGE' again to use them)";
         } else if !has_socket && daemon.is_some() {
             // Nobody can ask this daemon to detach its images, but after a lazy unmount it does so by itself.
             if aborts || is_shutting_down() {

@@ -4,6 +4,8 @@
 //! aliases and summaries come from the command definitions.
 
 #[cfg(test)]
+mod advice;
+#[cfg(test)]
 mod examples;
 pub mod layout;
 #[cfg(test)]

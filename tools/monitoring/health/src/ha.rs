@@ -64,6 +64,7 @@ impl Ha {
             .iter()
             .flat_map(|host| host.problems.iter().map(|why| at_risk(&format!("on {}, {why}", host.name)).affecting(&host.name)));
         let unknown = self.unknown.iter().filter(|_| self.is_unexplained);
-        [first_few(vms), first_few(hosts), first_few(unknown.chain(&self.report.shortfalls).map(at_risk))].concat()
+        [first_few(vms), first_few(hosts), first_few(unknown.chain(&self.report.shortfalls).chain(&self.report.departures).map(at_risk))]
+            .concat()
     }
 }

@@ -138,10 +138,11 @@ impl Inventory {
             image.snapshots = group.len() as u64;
             // Each request about a live image takes its lock from the guest, and a chain needs only one.
             let path = paths.get(&owner).cloned();
-            image.snapshots_reclaimable = match path.as_ref().and_then(|path| disks::reclaimable_in_chain(spaces, path, group)) {
-                Some(together) => Some(together.max(one_by_one.unwrap_or(0))),
-                None => disks::freed_together(spaces, &files, path.as_slice(), one_by_one),
-            };
+            image.snapshots_reclaimable =
+                match path.as_ref().and_then(|path| disks::reclaimable_in_chain(spaces, path, group)).map(|chain| chain.without_image) {
+                    Some(together) => Some(together.max(one_by_one.unwrap_or(0))),
+                    None => disks::freed_together(spaces, &files, path.as_slice(), one_by_one),
+                };
         }
     }
 

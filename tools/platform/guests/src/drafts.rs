@@ -20,6 +20,8 @@ pub struct Request<'a> {
     pub found: &'a [Description],
     /// Leaves all other guests alone.
     pub only: Option<&'a Description>,
+    /// If the volume has all files of that guest as they are now, the records of the other guests are not even read.
+    pub skips_unchanged: bool,
     /// A copy follows, so the headers of all disks and the files on shares are read too.
     pub is_for_copy: bool,
     /// For a directory or a VM.

@@ -89,7 +89,7 @@ pub struct Mirror {
 }
 
 /// What is in a CD-ROM or floppy drive.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Medium {
     /// As the configuration names it.
     pub(crate) source: String,
@@ -112,6 +112,7 @@ impl State {
     }
 }
 
+#[derive(Clone)]
 pub(crate) struct Guest {
     pub(crate) id: GuestId,
     /// The name of a Proxmox VE guest, which need not be unique.

@@ -4,14 +4,15 @@ use crate::guest::Guest;
 use crate::host::{Host, modified};
 use crate::libvirt::View;
 use crate::owners::census::{Census, Extent};
+use crate::owners::register::Register;
 use crate::platforms::{self, Volume};
 use anyhow::{Result, bail};
 use luna_client::snapshots::names::dir_of;
 use luna_client::{escape::escaped, paste};
 use luna_inventory::jobs::JobStore;
-use luna_inventory::vms::Catalog;
 use luna_inventory::vms::description::{DescribedDisk, Description, Layer};
 use luna_inventory::vms::overlays::{Dependents, overlays_beside};
+use luna_inventory::vms::{Catalog, GuestNumber};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -30,6 +31,16 @@ pub struct Superseded {
     pub overlay: PathBuf,
     /// Its backing file.
     pub image: PathBuf,
+}
+
+/// A guest that has left a volume.
+pub struct DepartedGuest {
+    /// The number that it had there.
+    pub number: GuestNumber,
+    /// See [`Description::names`].
+    pub names: Vec<String>,
+    /// The absolute paths of the images that it writes now.
+    pub images: Vec<PathBuf>,
 }
 
 impl Host {
@@ -80,6 +91,18 @@ impl Host {
         let volume = Volume::new(root)?;
         let guests = platforms::guests(self, View::Defined, None, &mut Vec::new());
         Ok(guests.iter().map(|guest| outline(&volume, guest)).filter(has_image).collect())
+    }
+
+    /// The guests of this host that have had images on the volume, and have all their disks elsewhere now.
+    pub fn departed_guests(&self, store: &JobStore) -> Result<Vec<DepartedGuest>> {
+        let volume = Volume::new(&store.root)?;
+        let register = Register::read(store)?;
+        let guests = platforms::guests(self, View::Defined, None, &mut Vec::new());
+        let departed = guests.iter().filter(|guest| !has_image(&outline(&volume, guest))).filter_map(|guest| {
+            let images = guest.disks.iter().filter(|disk| disk.is_writable).filter_map(|disk| Some(volume.resolve(disk)?.path));
+            Some(DepartedGuest { number: register.recognize(&guest.sighting())?, names: guest.names(), images: images.collect() })
+        });
+        Ok(departed.collect())
     }
 
     /// Like [`Self::list_guests`], but each has its number too. `saved` are the descriptions of the volume.

@@ -44,7 +44,7 @@ pub mod watchdog;
 pub use drafts::Request;
 pub use freezing::Frozen;
 pub use host::{Host, LOCAL_URI, virsh_of_user};
-pub use identities::Superseded;
+pub use identities::{DepartedGuest, Superseded};
 use luna_inventory::defect::Defect;
 use luna_inventory::vm_files::{Role, VmFiles};
 pub use placement::Interest;

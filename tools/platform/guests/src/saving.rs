@@ -70,6 +70,9 @@ impl Saver<'_> {
 
     fn run(&self, guests: Vec<Guest>, errors: &mut Vec<Error>) -> Result<()> {
         let store = self.request.store;
+        if self.request.skips_unchanged && guests.iter().all(|guest| self.is_saved(guest)) {
+            return Ok(());
+        }
         let earlier = self.with_found(Catalog::stored(store)?);
         let drafter = Drafter { request: self.request, volume: &self.volume };
         let has_all_guests = errors.is_empty() && self.request.only.is_none();
@@ -103,6 +106,26 @@ impl Saver<'_> {
         }
         renamed.append(&mut drafts);
         self.save_all(&drafter, &renamed, &mut presence, errors)
+    }
+
+    /// Whether the volume has the description, the definition and the firmware state of the only guest as they are now.
+    fn is_saved(&self, guest: &Guest) -> bool {
+        let Some((saved, number)) = self.request.only.and_then(|saved| Some((saved, saved.owner?))) else { return false };
+        let drafter = Drafter { request: self.request, volume: &self.volume };
+        let Some(Draft { description, firmware, .. }) = drafter.draft(guest.clone(), number, std::slice::from_ref(saved)) else {
+            return false;
+        };
+        let Description { source, directories, copies, borrowed, .. } = saved.clone();
+        let has = |copy: &Path, content: Option<&Vec<u8>>| self.read_copy(copy).is_ok_and(|found| found.as_ref() == content);
+        let has_state = |file: &HostFile| {
+            let copy = saved.definition.with_added_extension(&file.suffix);
+            saved.copies.contains(&copy) && has(&copy, Some(&file.content))
+        };
+        *saved == Description { source, directories, copies, borrowed, ..description }
+            && self.path(&saved.path()).exists()
+            && has(&saved.definition, Some(&guest.configuration))
+            && saved.firewall().is_none_or(|copy| has(&copy, guest.firewall.as_ref()))
+            && firmware.on_host.iter().all(has_state)
     }
 
     fn save_all(&self, drafter: &Drafter<'_>, drafts: &[Draft], presence: &mut Presence<'_>, errors: &mut Vec<Error>) -> Result<()> {

@@ -98,6 +98,8 @@ pub struct VmFiles {
     pub on_other_volumes: Vec<String>,
     /// A sentence for each thing that is left out on purpose, or is uncertain.
     pub notes: Vec<String>,
+    /// The header of one of its images names a file by a relative path.
+    pub has_relative_references: bool,
     /// It has a disk on the volume, or a symbolic link that stands for one.
     pub is_present: bool,
     /// For a misplaced Kubernetes claim, the directory of its namespace.

@@ -58,7 +58,7 @@ impl Display for Note {
             }
             Self::DefinedElsewhere { guest, hosts } => write!(
                 f,
-                "guest {guest} has a definition and firmware state of its own on {}; before it starts there, run 'luna vm register' on that \
+                "guest {guest} has a definition and firmware state of its own on {}; before it starts there, run 'luna vm register DIR VM' on that \
                 host, or undefine it there",
                 hosts.join(" and ")
             ),
@@ -226,7 +226,9 @@ impl Refusal {
             (Cause::NameTaken { .. }, Kind::NewVm) => "choose another one".into(),
             (Cause::NameTaken { holder, .. }, kind) => way_around_name(holder.platform, kind),
             (Cause::FirmwareTaken { .. }, _) => format!("give that guest a file of its own with 'virsh edit'{or_new_vm}"),
-            (Cause::UnusualFirmwarePath { .. }, _) => "omit --register, read the restored definition, and run 'luna vm register'".into(),
+            (Cause::UnusualFirmwarePath { .. }, _) => {
+                "omit --register, read the restored definition, and run 'luna vm register DIR VM'".into()
+            }
             (Cause::StrayReference(_), _) => {
                 "recover only the files, change that path in the header, and define the guest afterwards".into()
             }

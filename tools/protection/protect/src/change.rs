@@ -313,7 +313,7 @@ fn store_counts(store: &JobStore, directory: &Path, before: &Policies) -> Result
         let is_unchanged = |old: &Policy| old.directory == policy.directory && old.snapshots == policy.snapshots;
         let is_concerned = store.absolute(&policy.directory) == directory || !before.policies.iter().any(is_unchanged);
         let Some(counts) = policy.counts().filter(|_| is_concerned) else { continue };
-        let shorten = |vm| Schedule { shortens: true, ..schedule(counts) }.run_vm(&vm).errors;
+        let shorten = |vm| Schedule { shortens: true, ..schedule(counts) }.run_vm(&vm, &survey.inventory).errors;
         let errors = survey.inventory.vm(source, JobKind::Snapshot).map_or_else(|error| vec![error], shorten);
         errors.iter().for_each(|error| progress::fall_short(one_line(error)));
     }

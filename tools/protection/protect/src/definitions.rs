@@ -2,9 +2,9 @@
 //!
 //! Invariant: the platforms and other volumes are read on a thread that can be left behind. While they hang, the jobs use what is saved.
 
-use super::exclusions;
 use super::policy::{Policies, Scope};
 use super::survey::Survey;
+use super::{arrivals, exclusions};
 use anyhow::{Error, Result, anyhow};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -36,6 +36,8 @@ enum Guests {
     /// Also those in these trees.
     Below(Vec<PathBuf>),
     One(Box<Description>),
+    /// The same, unless the volume has all its files as they are now.
+    OneIfChanged(Box<Description>),
 }
 
 /// The work of that thread.
@@ -121,11 +123,15 @@ pub fn save_one(store: &JobStore, source: &Path) -> Result<Vec<Error>> {
     Ok(Saving::start(store, Vec::new(), Guests::One(description.into())).finish_within(MAX_WAIT_FOR_ONE))
 }
 
+/// Like [`save_one`], but it reads nothing about other guests if the volume has all files of this one as they are now.
+pub(crate) fn save_if_changed(store: &JobStore, description: &Description) -> Vec<Error> {
+    Saving::start(store, Vec::new(), Guests::OneIfChanged(description.clone().into())).finish_within(MAX_WAIT_FOR_ONE)
+}
+
 /// Ties the saved definition and firmware state of a VM, if it has any, to new snapshots of its disks.
-pub(crate) fn record_snapshots(store: &JobStore, source: &Path, snapshots: &[PathBuf]) -> Result<()> {
-    let catalog = Catalog::read(store)?;
+pub(crate) fn record_snapshots(store: &JobStore, catalog: &Catalog, source: &Path, snapshots: &[PathBuf]) -> Result<()> {
     let name = snapshots.first().and_then(|first| first.to_str()?.rsplit('@').next());
-    let images: Vec<PathBuf> = snapshots.iter().filter_map(|snapshot| image_of(snapshot)).map(Path::to_owned).collect();
+    let images: Vec<PathBuf> = snapshots.iter().filter_map(|snapshot| image_of(snapshot)).collect();
     let guest = catalog.descriptions().get(source).filter(|guest| !guest.is_vacated);
     guest.zip(name).map_or(Ok(()), |(guest, name)| record_snapshot(store, guest, name, &images))
 }
@@ -138,14 +144,14 @@ pub fn record_manual_snapshots(given: &[PathBuf]) -> Result<()> {
     for (source, guest) in catalog.descriptions().iter().filter(|(_, guest)| guest.uuid.is_some()) {
         let is_own = |image: &Path| catalog.owner_of(image) == Some(source);
         let own: Vec<PathBuf> =
-            located.iter().map(|(_, snapshot)| snapshot.clone()).filter(|path| image_of(path).is_some_and(is_own)).collect();
+            located.iter().map(|(_, snapshot)| snapshot.clone()).filter(|path| image_of(path).as_deref().is_some_and(is_own)).collect();
         if own.is_empty() {
             continue;
         }
         let missing_disk = |guest: &Description| {
             let mut images = guest.images().map(|image| store.root.join(image));
             let is_of_other = |image: &Path| catalog.owner_of(image).is_some_and(|owner| owner != source);
-            images.find(|image| !is_of_other(image) && own.iter().all(|snapshot| image_of(snapshot) != Some(image)))
+            images.find(|image| !is_of_other(image) && own.iter().all(|snapshot| image_of(snapshot).as_ref() != Some(image)))
         };
         let mut missing = missing_disk(guest);
         if missing.is_none() {
@@ -153,7 +159,7 @@ pub fn record_manual_snapshots(given: &[PathBuf]) -> Result<()> {
             missing = Catalog::read(store)?.descriptions().get(source).and_then(missing_disk);
         }
         match missing {
-            None => record_snapshots(store, source, &own)?,
+            None => record_snapshots(store, &Catalog::read(store)?, source, &own)?,
             Some(image) => progress::warn(format!(
                 "the VM {} also has {}, so 'luna vm rollback' cannot use this snapshot; to capture all disks, run: luna vm snapshot {} {}",
                 escaped(guest.name()),
@@ -182,7 +188,10 @@ pub fn save_for_backup(arguments: &[PathBuf]) -> Result<()> {
 
 fn save(store: &JobStore, found: &[Description], guests: &Guests) -> Result<Vec<Error>> {
     let mut errors = save_once(store, found, guests)?;
-    if !matches!(guests, Guests::One(_)) {
+    if matches!(guests, Guests::UnderPolicies) {
+        errors.extend(arrivals::announce(store).err());
+    }
+    if !matches!(guests, Guests::One(_) | Guests::OneIfChanged(_)) {
         match exclusions::review(store) {
             Ok(true) => return save_once(store, found, guests),
             Ok(false) => {}
@@ -212,9 +221,11 @@ fn save_once(store: &JobStore, found: &[Description], guests: &Guests) -> Result
         }
         Some(kinds.into_iter().all(|kind| volume.copies(disk, kind)))
     };
-    let only = if let Guests::One(description) = guests { Some(&**description) } else { None };
+    let only = if let Guests::One(description) | Guests::OneIfChanged(description) = guests { Some(&**description) } else { None };
     let is_for_copy = !matches!(guests, Guests::UnderPolicies);
-    let request = Request { store, found, only, is_for_copy, interest: &interest, is_protected_elsewhere: &is_protected_elsewhere };
+    let skips_unchanged = matches!(guests, Guests::OneIfChanged(_));
+    let request =
+        Request { store, found, only, skips_unchanged, is_for_copy, interest: &interest, is_protected_elsewhere: &is_protected_elsewhere };
     Ok(Host::default().save_definitions(&request))
 }
 

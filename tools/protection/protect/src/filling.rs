@@ -52,10 +52,19 @@ fn has_data(store: &JobStore, path: &str) -> bool {
 pub fn before_copy(store: &JobStore, record: &Record, paths: &[PathBuf]) -> Result<Filling> {
     let kind = record.job.kind;
     let find_disks = || Inventory::of(store)?.vm_or_listed(paths, kind).map(|vm| store.disks(&vm, kind));
-    let disks = find_disks()?;
-    let mut filling = Writers::filling(store, record, &disks)?;
+    of_disks(store, record, &find_disks()?, find_disks)
+}
+
+/// [`before_copy`] for disks that the caller has found.
+pub(crate) fn of_disks(
+    store: &JobStore,
+    record: &Record,
+    disks: &[Disk],
+    find_again: impl FnOnce() -> Result<Vec<Disk>>,
+) -> Result<Filling> {
+    let mut filling = Writers::filling(store, record, disks)?;
     // That may have waited for a report. A disk that has appeared meanwhile has an unknown writer, so it must count as new again.
-    let appeared = find_disks()?.into_iter().filter(|disk| !disks.contains(disk));
+    let appeared = find_again()?.into_iter().filter(|disk| !disks.contains(disk));
     filling.empty_disks.extend(appeared.map(|disk| disk.path));
     Ok(filling)
 }

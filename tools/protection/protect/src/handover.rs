@@ -102,7 +102,7 @@ impl Replicated<'_> {
         if let Some(host) = luna_guests::Hosts::read(survey.store)?.running(guest).first() {
             bail!(
                 "{host} has not saved its firmware state since it has stopped; wait five minutes, or run 'luna protect --run' there. If that \
-                host is lost, run 'luna vm register' here"
+                host is lost, run 'luna vm register DIR VM' here"
             );
         }
         Ok(())

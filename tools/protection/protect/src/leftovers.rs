@@ -4,6 +4,7 @@ use super::survey::Survey;
 use luna_client::paste;
 use luna_client::size::human;
 use luna_client::snapshots::attribute::is_snapshot;
+use luna_client::snapshots::hidden;
 use luna_inventory::disks::{SpaceReader, reclaimable_bytes};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -39,8 +40,11 @@ pub(crate) fn notes(survey: &Survey<'_>, directory: &Path) -> Vec<String> {
     let mut notes = Vec::new();
     for (image, files) in leftovers.iter().take(MAX_NAMED_IMAGES) {
         let end = if committed.contains(image) { "those of its base expire, or you delete them" } else { "you delete them with rm" };
+        let directory = hidden::directory_of(image);
+        let has_hidden = files.iter().any(|file| file.starts_with(&directory));
+        let place = if has_hidden { format!("; those of its policy are in {}", paste::path(&directory)) } else { String::new() };
         let path = survey.store.relative(image);
-        notes.push(format!("{path} is gone, but its snapshots ({}) hold {} until {end}", files.len(), space_of(&spaces, &[files])));
+        notes.push(format!("{path} is gone, but its snapshots ({}) hold {} until {end}{place}", files.len(), space_of(&spaces, &[files])));
     }
     if leftovers.len() > MAX_NAMED_IMAGES {
         let all = Vec::from_iter(leftovers.values());

@@ -9,9 +9,11 @@
 
 pub mod adoption;
 mod after_backup;
+mod arrivals;
 pub mod change;
 pub mod definitions;
 mod due;
+pub mod excerpt;
 mod exclusions;
 pub mod filling;
 pub mod handover;

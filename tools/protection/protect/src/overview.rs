@@ -8,7 +8,8 @@ use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::{Entry, Kind, MIN_IMAGE_BYTES, Policy, backing_file, is_medium};
-use luna_client::snapshots::names::{dir_of, image_of, possible_images};
+use luna_client::snapshots::attribute::is_snapshot;
+use luna_client::snapshots::names::{dir_of, image_of, name_of, possible_images};
 use luna_client::snapshots::users;
 use luna_client::{concurrent, daemon, paste};
 use luna_inventory::disks::{SpaceReader, freed_together};
@@ -117,7 +118,7 @@ impl Overview {
         let volume = Volume::read(store)?;
         let vms = volume.describe(vec![reports.swap_remove(index)])?;
         let images = volume.images_with_snapshots(&store.absolute(&vms[0].vm));
-        Ok(Self { snapshots: Some(snapshots_of(store, &images)?), vms, ..Self::default() })
+        Ok(Self { snapshots: Some(snapshots_of(&volume, &images)), vms, ..Self::default() })
     }
 }
 
@@ -141,26 +142,24 @@ fn select(store: &JobStore, candidates: &[Candidate], word: &Path) -> Result<Opt
     Ok(VmSelector { candidates, reach: Reach::Single }.select(word)?.indexes.first().copied())
 }
 
-fn snapshots_of(store: &JobStore, images: &[PathBuf]) -> Result<Vec<VmSnapshot>> {
+fn snapshots_of(volume: &Volume<'_>, images: &[PathBuf]) -> Vec<VmSnapshot> {
     let mut by_name = BTreeMap::<String, VmSnapshot>::new();
-    for image in images.iter().filter(|image| dir_of(image).is_dir()) {
-        let file = store.relative(image);
-        let prefix = format!("{file}@");
-        for entry in Policy::Schedule.list(dir_of(image))?.files {
+    for image in images {
+        for path in volume.inventory.named_after(image) {
             // A schedule may delete a snapshot at any time.
-            if let Some(name) = store.relative(&entry.path).strip_prefix(&prefix)
-                && let Ok(Kind::Snapshot) = entry.kind()
-                && let Ok(metadata) = entry.metadata()
+            if let Some(name) = name_of(&path, image).map(|name| name.to_string_lossy().into_owned())
+                && let Ok(true) = is_snapshot(&path)
+                && let Ok(metadata) = path.symlink_metadata()
             {
                 let taken_ms = metadata.ctime().saturating_mul(1000).saturating_add(metadata.ctime_nsec() / 1_000_000);
-                let first = || VmSnapshot { name: name.into(), taken_ms, disks: Vec::new() };
-                by_name.entry(name.into()).or_insert_with(first).disks.push(file.clone());
+                let snapshot = by_name.entry(name.clone()).or_insert(VmSnapshot { name, taken_ms, disks: Vec::new() });
+                snapshot.disks.push(volume.store.relative(image));
             }
         }
     }
     let mut snapshots = Vec::from_iter(by_name.into_values());
     snapshots.sort_by_key(|snapshot| snapshot.taken_ms);
-    Ok(snapshots)
+    snapshots
 }
 
 /// All VMs of a volume, because one in any directory may use a file.
@@ -293,12 +292,12 @@ impl<'a> Volume<'a> {
         let needed = self.needed_files()?;
         let disks: BTreeSet<PathBuf> = self.guests().flat_map(Description::images).map(|image| self.store.root.join(image)).collect();
         let guest_directories: BTreeSet<&Path> = disks.iter().map(|disk| dir_of(disk)).collect();
-        let entries: Vec<Entry> = Policy::Schedule.walk(directory).collect::<Result<_>>()?;
+        let entries: Vec<Entry> = Policy::ScheduleWithSnapshots.walk(directory).collect::<Result<_>>()?;
         let existing: BTreeSet<&Path> = entries.iter().map(|entry| entry.path.as_path()).collect();
         let mut families = BTreeMap::<PathBuf, Vec<&Entry>>::new();
         for entry in entries.iter().filter(|entry| !is_lunas_own(&entry.path, &existing)) {
             let present = possible_images(&entry.path).find(|image| existing.contains(image.as_path()));
-            let image = present.unwrap_or_else(|| image_of(&entry.path).unwrap_or(&entry.path).to_owned());
+            let image = present.unwrap_or_else(|| image_of(&entry.path).unwrap_or_else(|| entry.path.clone()));
             families.entry(image).or_default().push(entry);
         }
         families.retain(|image, files| {

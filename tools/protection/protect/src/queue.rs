@@ -1,10 +1,11 @@
 //! The jobs that this host wants to run, and their worker processes.
 
 use super::due::BACKUP_RETRY_MS;
+use super::excerpt::Versioned;
 use super::worker::{self, Urgency, max_transfers};
 use anyhow::{Context, Result};
 use luna_client::limited::own_command;
-use luna_inventory::jobs::JobKind;
+use luna_inventory::jobs::{JobKind, JobStore};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
@@ -24,6 +25,8 @@ pub(crate) struct Queue {
     urgency: Urgency,
     transfers: u8,
     waiting: Vec<Task>,
+    /// For the snapshot jobs among those.
+    catalog: Option<Versioned>,
     running: Vec<(Task, Child)>,
     /// The backups that have failed here, and when. Another host may be able to make them.
     failed_backups: BTreeMap<PathBuf, Instant>,
@@ -33,14 +36,23 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) fn new(urgency: Urgency) -> Self {
-        Self { urgency, transfers: 1, waiting: Vec::new(), running: Vec::new(), failed_backups: BTreeMap::new(), failures: BTreeSet::new() }
+        Self {
+            urgency,
+            transfers: 1,
+            waiting: Vec::new(),
+            catalog: None,
+            running: Vec::new(),
+            failed_backups: BTreeMap::new(),
+            failures: BTreeSet::new(),
+        }
     }
 
     /// Replaces the tasks that have not started. The first ones start first.
-    pub(crate) fn refill(&mut self, mut tasks: Vec<Task>, transfers: u8) {
+    pub(crate) fn refill(&mut self, store: &JobStore, mut tasks: Vec<Task>, transfers: u8) {
         tasks.retain(|task| self.running.iter().all(|(running, _)| running.kind != task.kind || running.source != task.source));
         self.failed_backups.retain(|_, time| (time.elapsed().as_millis() as i64) < BACKUP_RETRY_MS);
         tasks.retain(|task| task.kind != JobKind::Backup || !self.failed_backups.contains_key(&task.source));
+        self.catalog = if tasks.iter().any(|task| task.kind == JobKind::Snapshot) { Versioned::read(store) } else { None };
         self.waiting = tasks;
         self.transfers = transfers;
     }
@@ -72,6 +84,11 @@ impl Queue {
             };
             let mut command = own_command(worker::COMMAND);
             command.arg(task.kind.name()).arg(&task.source).args(flag).current_dir("/").stdin(Stdio::null()).stdout(Stdio::null());
+            if task.kind == JobKind::Snapshot
+                && let Some(input) = self.catalog.as_ref().and_then(|catalog| catalog.input_for(&task.source))
+            {
+                command.arg("--excerpt").stdin(input);
+            }
             self.running.push((task, command.spawn().context("cannot start a worker process")?));
         }
         Ok(())

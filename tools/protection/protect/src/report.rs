@@ -5,7 +5,7 @@ use super::presence::{Presence, Unattended};
 use super::survey::Survey;
 pub use super::verdict::State;
 use super::verdict::{Definition, Facts, Finding, JobFacts};
-use super::{after_backup, leftovers, unclaimed};
+use super::{after_backup, arrivals, leftovers, unclaimed};
 use anyhow::Result;
 use luna_client::failure::one_line;
 use luna_client::local_time::now_ms;
@@ -241,6 +241,7 @@ impl Report {
             }
         }
         report.add_unclaimed(survey, directory)?;
+        report.add_arrivals(survey, directory)?;
         let mut removed = BTreeMap::new();
         for (job, record) in survey.records.iter().filter(|(job, _)| !survey.is_regrouped(job)) {
             if survey.is_removed(job) {
@@ -265,6 +266,21 @@ impl Report {
         Ok(report)
     }
 
+    fn add_arrivals(&mut self, survey: &Survey<'_>, directory: &Path) -> Result<()> {
+        let store = survey.store;
+        for arrival in arrivals::unprotected(store, &survey.policies, &survey.inventory.catalog, directory)? {
+            let image = store.absolute(&arrival.image);
+            let user = survey.vms.iter().find(|(_, files)| files.iter().flat_map(VmFiles::disks).any(|disk| disk.path == image));
+            let source = user.map_or_else(|| arrival.image.clone(), |(source, _)| store.relative(source));
+            let index = self.vms.iter().position(|vm| vm.vm == source).unwrap_or_else(|| {
+                self.vms.push(VmReport { names: vec![arrival.guest.clone()], ..VmReport::new(source, State::Unprotected) });
+                self.vms.len() - 1
+            });
+            self.vms[index].add_reason(State::Unprotected, arrival.sentence(store));
+        }
+        Ok(())
+    }
+
     fn add_unclaimed(&mut self, survey: &Survey<'_>, directory: &Path) -> Result<()> {
         if self.policies.is_empty() {
             return Ok(());
@@ -281,9 +297,9 @@ impl Report {
         Ok(())
     }
 
-    /// Whether there is neither a policy nor a job.
+    /// Whether there is neither a policy nor a job, and none is missed.
     pub fn is_unused(&self) -> bool {
-        self.policies.is_empty() && self.other_jobs.is_empty() && self.errors.is_empty()
+        self.policies.is_empty() && self.other_jobs.is_empty() && !self.needs_attention()
     }
 
     /// Whether any VM or job needs an administrator.

@@ -57,7 +57,7 @@ pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<
     let mut queue = Queue::new(urgency);
     let wanted = tasks(&survey, |_, record, is_due| is_due || urgency == Urgency::Now || record.job.kind == JobKind::Backup);
     keep_backing_files(&survey, &wanted);
-    queue.refill(wanted, survey.policies.transfers);
+    queue.refill(store, wanted, survey.policies.transfers);
     let total = queue.unfinished() as u64;
     let progress = Progress::begin("protecting", total);
     while queue.unfinished() > 0 {
@@ -125,7 +125,7 @@ impl Service {
             let end = Instant::now() + *scanned.as_ref().unwrap_or(&MAX_SCAN_INTERVAL);
             let mut error = scanned.err();
             if error.is_some() {
-                self.queue.refill(Vec::new(), 1);
+                self.queue.refill(&self.store, Vec::new(), 1);
             }
             while self.queue.unfinished() > 0 && Instant::now() < end {
                 error = error.or(self.queue.advance().err());
@@ -181,7 +181,7 @@ impl Service {
         };
         let wanted = tasks(&survey, is_wanted);
         keep_backing_files(&survey, &wanted);
-        self.queue.refill(wanted, survey.policies.transfers);
+        self.queue.refill(store, wanted, survey.policies.transfers);
         self.upkeep.advance(&survey, self.queue.has_backups())?;
         let intervals = survey.policies.policies.iter().filter_map(|policy| interval_seconds(policy, JobKind::Replication));
         Ok(intervals.map(|seconds| Duration::from_secs(seconds) / 4).fold(MAX_SCAN_INTERVAL, Duration::min))

@@ -4,11 +4,12 @@
 
 use super::definitions;
 use super::due::{self, Need};
-use super::filling::{self, Writers};
+use super::excerpt::{Examination, Excerpt};
+use super::filling::{self, REPORT_DELAY, Writers};
 use super::policy::{Policies, Policy, ReplicationPolicy, Scope, schedule};
 use super::report::OTHER_VOLUME;
 use super::stall;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Error, Result, ensure};
 use jiff::tz::TimeZone;
 use luna_backup::chain_length::ChainLength;
 use luna_backup::repository::{NotMounted, Repository};
@@ -23,7 +24,7 @@ use luna_inventory::defect::sentences;
 use luna_inventory::jobs::{Coverage, Filling, JobKind, JobStore, Record, StoreLock};
 use luna_inventory::vm_files::{Role, VmFiles};
 use luna_inventory::vms::selection::shown_source;
-use luna_inventory::vms::{Catalog, Inventory};
+use luna_inventory::vms::{Catalog, CatalogVersion, Inventory};
 use luna_replication::send::{Event, SendOptions, Target};
 use luna_schedule::{Outcome, Schedule};
 use std::any::Any;
@@ -55,10 +56,11 @@ struct Worker<'a> {
     policy: &'a Policy,
     source: &'a Path,
     policies: &'a Policies,
+    excerpt: &'a Excerpt,
 }
 
 /// Runs a job of the VM `source` if it is due, and records the result. Returns whether it has made a copy.
-pub fn run(kind: JobKind, source: &Path, urgency: Urgency) -> Result<bool> {
+pub fn run(kind: JobKind, source: &Path, urgency: Urgency, excerpt: &Excerpt) -> Result<bool> {
     // The signal also removes temporary files. Without its service, nothing would limit this process.
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
     let (store, source) = JobStore::holding(source)?;
@@ -81,7 +83,7 @@ pub fn run(kind: JobKind, source: &Path, urgency: Urgency) -> Result<bool> {
         })?;
     }
     let before = record.clone();
-    let result = Worker { store: &store, policy, source: &source, policies: &policies }.run_if_due(&mut record, urgency);
+    let result = Worker { store: &store, policy, source: &source, policies: &policies, excerpt }.run_if_due(&mut record, urgency);
     if let Err(error) = &result {
         record.fail(one_line(error), now_ms());
         // The other hosts need not wait before they try.
@@ -149,19 +151,47 @@ pub fn replicated_sets(store: &JobStore) -> Result<Vec<SendOptions>> {
 }
 
 impl Worker<'_> {
-    fn files(&self, kind: JobKind) -> Result<VmFiles> {
-        Inventory::of(self.store)?.vm(self.source, kind)
+    fn examine(&self, kind: JobKind) -> Result<Examination> {
+        Examination::new(self.store, self.source, kind, self.excerpt)
+    }
+
+    /// A disk may have been attached since the service has saved the definition. Returns what could not be saved.
+    fn save_definition(&self, record: &Record, vm: &mut Examination) -> Result<Vec<Error>> {
+        let kind = record.job.kind;
+        let has_same_disks = record.newest.as_ref().is_none_or(|newest| newest.disks == self.store.disks(&vm.files, kind));
+        if kind == JobKind::Snapshot && has_same_disks {
+            let description = vm.inventory.catalog.descriptions().get(self.source);
+            let errors = description.map_or_default(|description| definitions::save_if_changed(self.store, description));
+            if CatalogVersion::of(self.store) != vm.version || vm.finished.elapsed() >= REPORT_DELAY {
+                *vm = self.examine(kind)?;
+            }
+            return Ok(errors);
+        }
+        let errors = definitions::save_one(self.store, self.source)?;
+        *vm = self.examine(kind)?;
+        Ok(errors)
+    }
+
+    /// The files may change while this waits for the report of a writer.
+    fn find_filling(&self, record: &Record, vm: &mut Examination) -> Result<Filling> {
+        let kind = record.job.kind;
+        filling::of_disks(self.store, record, &self.store.disks(&vm.files, kind), || {
+            if vm.finished.elapsed() >= REPORT_DELAY {
+                *vm = self.examine(kind)?;
+            }
+            Ok(self.store.disks(&vm.files, kind))
+        })
     }
 
     fn run_if_due(&self, record: &mut Record, urgency: Urgency) -> Result<bool> {
         let kind = record.job.kind;
         record.interval_seconds = interval_seconds(self.policy, kind);
-        let files = self.files(kind)?;
-        let need = due::need(self.policy, record, &self.store.disks(&files, kind), now_ms(), &TimeZone::system());
+        let mut vm = self.examine(kind)?;
+        let need = due::need(self.policy, record, &self.store.disks(&vm.files, kind), now_ms(), &TimeZone::system());
         let must_yield = must_yield_space(self.store, record);
         let is_outdated = Writers::for_records(self.store, [&*record])?.have_finished(self.store, record)
             || self.store.has_lost_dependency(record)
-            || due::is_redefined(record, &files);
+            || due::is_redefined(record, &vm.files);
         if urgency != Urgency::Now && !must_yield && !is_outdated && need != Some(Need::Run) {
             if kind != JobKind::Backup || need.is_none() && urgency == Urgency::Routine {
                 return Ok(false);
@@ -170,7 +200,7 @@ impl Worker<'_> {
                 record.attempt_ms = Some(now_ms());
                 record.error = None;
                 if let Some(newest) = record.newest.as_mut().filter(|newest| newest.missing.is_empty()) {
-                    newest.missing = sentences(&luna_guests::undescribed_disks(&files));
+                    newest.missing = sentences(&luna_guests::undescribed_disks(&vm.files));
                 }
                 return Ok(false);
             };
@@ -183,42 +213,41 @@ impl Worker<'_> {
             .map(|slot| format!("{}-slot-{slot}", kind.name()))
             .collect();
         let _slot = (kind != JobKind::Snapshot && !must_yield).then(|| wait_for_any(self.store, &slots)).transpose()?;
-        // A disk may have been attached since the service has saved the definition.
-        let unsaved = definitions::save_one(self.store, self.source)?;
-        let filling = filling::before_copy(self.store, record, &[self.source.to_owned()])?;
+        let unsaved = self.save_definition(record, &mut vm)?;
+        let filling = self.find_filling(record, &mut vm)?;
         let is_forced = urgency == Urgency::Now || record.has_advanced(&filling);
-        let mut coverage = self.copy_frozen(record, &filling, is_forced)?;
+        let mut coverage = self.copy_frozen(record, vm, &filling, is_forced)?;
         coverage.filling = filling;
         coverage.notes.extend(unsaved.iter().map(one_line));
         let is_new = |note: &&String| record.newest.as_ref().is_none_or(|newest| !newest.notes.contains(note));
         coverage.notes.iter().filter(is_new).for_each(progress::warn);
         record.succeed(coverage, now_ms());
         if !record.departed.is_empty() {
-            let files = self.files(kind)?;
+            let files = self.examine(kind)?.files;
             record.departed.retain(|disk| self.store.is_lost(disk, &files));
         }
         Ok(true)
     }
 
     /// A guest that cannot be frozen still gets its crash-consistent copy.
-    fn copy_frozen(&self, record: &mut Record, filling: &Filling, is_forced: bool) -> Result<Coverage> {
+    fn copy_frozen(&self, record: &mut Record, vm: Examination, filling: &Filling, is_forced: bool) -> Result<Coverage> {
         let freezes = self.policy.freeze || self.policy.freeze_backups && record.job.kind == JobKind::Backup;
         if !freezes {
-            return self.copy(record, filling, is_forced);
+            return self.copy(record, vm, filling, is_forced);
         }
         let notes = Rc::new(RefCell::new(Vec::new()));
         let source = self.source.to_owned();
         let shared_notes = Rc::clone(&notes);
         let freeze = move || Box::new(Freeze::begin(&source, Rc::clone(&shared_notes))) as Box<dyn Any>;
-        let mut coverage = quiesce::with_freeze(Rc::new(freeze), || self.copy(record, filling, is_forced))?;
+        let mut coverage = quiesce::with_freeze(Rc::new(freeze), || self.copy(record, vm, filling, is_forced))?;
         coverage.notes.append(&mut notes.borrow_mut());
         Ok(coverage)
     }
 
     /// `is_forced`: take snapshots even if the current period has some.
-    fn copy(&self, record: &mut Record, filling: &Filling, is_forced: bool) -> Result<Coverage> {
-        // A disk that appears after this is not claimed, and makes the job due again.
-        let files = self.files(record.job.kind)?;
+    fn copy(&self, record: &mut Record, vm: Examination, filling: &Filling, is_forced: bool) -> Result<Coverage> {
+        // A disk that has appeared since is not claimed, and makes the job due again.
+        let Examination { inventory, files, .. } = vm;
         let backing_files = files.files.iter().filter(|file| file.role == Role::Dependency);
         let expiring: Vec<_> = backing_files.filter_map(|file| luna_schedule::keep_backing_file(&file.path).err()).collect();
         let mut coverage = Coverage {
@@ -230,8 +259,8 @@ impl Worker<'_> {
         coverage.missing.extend(sentences(&luna_guests::undescribed_disks(&files)));
         match (record.job.kind, &self.policy.snapshots, &self.policy.replication) {
             (JobKind::Snapshot, Some(keep), _) => {
-                self.take_snapshots(record, &files, &Schedule { is_forced, ..schedule(keep.parse()?) }, &mut coverage)?;
-                coverage.missing.extend(self.dependencies_without_snapshots(&files)?);
+                self.take_snapshots(record, &files, &inventory, &Schedule { is_forced, ..schedule(keep.parse()?) }, &mut coverage)?;
+                coverage.missing.extend(self.dependencies_without_snapshots(&files, &inventory.catalog));
             }
             (JobKind::Replication, _, Some(replication)) => self.replicate(replication, &mut coverage)?,
             _ => coverage = self.with_backup(|backup| backup.run(record, filling))?.coverage(),
@@ -244,26 +273,32 @@ impl Worker<'_> {
         Ok(coverage)
     }
 
-    fn dependencies_without_snapshots(&self, vm: &VmFiles) -> Result<Vec<String>> {
-        let catalog = Catalog::read(self.store)?;
+    fn dependencies_without_snapshots(&self, vm: &VmFiles, catalog: &Catalog) -> Vec<String> {
         let has_snapshots = |path: &Path| {
             self.policies.job_kinds(&self.store.relative(catalog.owner_of(path).unwrap_or(path))).contains(&JobKind::Snapshot)
         };
         let uncovered = vm.files.iter().filter(|file| file.role == Role::Dependency && !has_snapshots(&file.path));
-        Ok(uncovered.map(|file| format!("it needs {}, of which no policy takes snapshots", self.store.relative(&file.path))).collect())
+        uncovered.map(|file| format!("it needs {}, of which no policy takes snapshots", self.store.relative(&file.path))).collect()
     }
 
-    fn take_snapshots(&self, record: &Record, vm: &VmFiles, schedule: &Schedule<'_>, coverage: &mut Coverage) -> Result<()> {
+    fn take_snapshots(
+        &self,
+        record: &Record,
+        vm: &VmFiles,
+        inventory: &Inventory,
+        schedule: &Schedule<'_>,
+        coverage: &mut Coverage,
+    ) -> Result<()> {
         if vm.disks().next().is_none() && !coverage.dependencies.is_empty() {
             // Its disks are snapshots themselves, or get theirs with the VM that shares them.
             coverage.time_ms = now_ms();
             return Ok(());
         }
-        let mut report = schedule.run_vm(vm);
+        let mut report = schedule.run_vm(vm, inventory);
         // A run that has left no record may have caught a new disk half filled. A job that keeps failing must not pile up snapshots, though.
         let was_not_due = report.errors.is_empty() && report.with(Outcome::Created).next().is_none();
         if was_not_due && due::uncovered(record, &coverage.disks).next().is_some() {
-            report = Schedule { is_forced: true, ..*schedule }.run_vm(vm);
+            report = Schedule { is_forced: true, ..*schedule }.run_vm(vm, inventory);
         }
         if let Some(first) = report.with(Outcome::Orphaned).next().map(|path| self.store.relative(path)) {
             let count = report.with(Outcome::Orphaned).count();
@@ -271,7 +306,9 @@ impl Worker<'_> {
         }
         let created: Vec<_> = report.with(Outcome::Created).map(Path::to_owned).collect();
         if created.len() == vm.disks().count() {
-            coverage.notes.extend(definitions::record_snapshots(self.store, self.source, &created).err().as_ref().map(one_line));
+            coverage
+                .notes
+                .extend(definitions::record_snapshots(self.store, &inventory.catalog, self.source, &created).err().as_ref().map(one_line));
         }
         report.errors.into_iter().try_for_each(Err)?;
         coverage.time_ms = report.newest.context("it has no disk image")?.as_millisecond();

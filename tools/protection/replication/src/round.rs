@@ -30,7 +30,8 @@ use std::cell::Cell;
 use std::fs::File;
 use std::time::{Duration, Instant};
 
-const FAIL_BACK: &str = "To fail back, run 'luna protect --replicate' on that site, stop the VM, and run 'luna replica handover' there";
+const FAIL_BACK: &str =
+    "To fail back, run 'luna protect DIR --replicate HOST:DIR' on that site, stop the VM, and run 'luna replica handover DIR' there";
 
 const ACCEPTANCE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -423,7 +424,7 @@ impl<'a> Round<'a> {
             Reason::Stale => &format!("{FAIL_BACK}. To override it with this site's images, send once with --claim"),
             Reason::BothRestored => "Decide which site has the right images, and send once from that site with --claim",
             Reason::Reverted => {
-                "To get the newer data, run 'luna replica failover' on that site. To override it with this site's images, send once with --claim"
+                "To get the newer data, run 'luna replica failover DIR' on that site. To override it with this site's images, send once with --claim"
             }
         };
         let other = refusal.primary.as_ref().ok_or_else(unexpected)?;

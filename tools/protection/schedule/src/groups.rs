@@ -3,14 +3,15 @@
 //! A *group* is snapshotted at the same instant and pruned alike: the images that are named on the command line, those in one directory,
 //! or the disks of one VM.
 //!
-//! Invariant: the search follows no symbolic links, stays on one mount, and skips hidden names.
+//! Invariant: the search follows no symbolic links, and stays on one mount. It skips hidden names, except for the hidden snapshots of a VM.
 
 use super::mark::{self, Terms};
 use super::retention::{self, Stamp};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::images::{Entry, Kind, Listing, Policy};
-use luna_client::snapshots::create::MAX_IMAGES;
+use luna_client::snapshots::create::{Location, MAX_IMAGES};
+use luna_client::snapshots::hidden;
 use luna_client::snapshots::names::{dir_of, image_of};
 use luna_inventory::vm_files::FileId;
 use std::{
@@ -29,6 +30,10 @@ pub(super) enum Group {
         directories: BTreeSet<PathBuf>,
         /// The former overlays, whose snapshots expire with those of the images.
         committed: BTreeSet<PathBuf>,
+        /// Where its new snapshots go.
+        location: Location<'static>,
+        /// The files `IMAGE@NAME` that the caller has seen beside the images.
+        named_beside: Vec<PathBuf>,
     },
 }
 
@@ -41,6 +46,7 @@ pub(super) struct Inventory {
     pub(super) orphans: BTreeMap<PathBuf, BTreeSet<Stamp>>,
     /// The file that each image is now.
     pub(super) ids: BTreeMap<PathBuf, FileId>,
+    inodes: BTreeSet<u64>,
     /// What the snapshots of each image have recorded.
     pub(super) terms: BTreeMap<PathBuf, BTreeMap<Stamp, Terms>>,
     /// A symbolic link or a device may stand for a disk.
@@ -50,6 +56,25 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
+    /// Adds a file if it is a snapshot of the schedule, or an image of the group.
+    fn add(&mut self, path: &Path, schedule: &OsStr, is_image: impl FnOnce() -> Result<bool>) {
+        let examined = mark::read(path, schedule).and_then(|scheduled| {
+            if let Some(scheduled) = scheduled {
+                self.terms.entry(scheduled.image).or_default().insert(scheduled.stamp, scheduled.terms);
+            } else if is_image()? {
+                let id = FileId::of(path)?;
+                // An image with several hard links is snapshotted under its first name.
+                if self.inodes.insert(id.inode) {
+                    self.ids.insert(path.to_owned(), id);
+                    self.histories.insert(path.to_owned(), BTreeSet::new());
+                }
+            }
+            Ok(())
+        });
+        // Another host may have deleted the file since it was listed.
+        self.errors.extend(examined.err().filter(|_| !is_gone(path)));
+    }
+
     /// Oldest first.
     pub(super) fn terms_of(&self, image: &Path) -> impl DoubleEndedIterator<Item = (&Stamp, &Terms)> {
         self.terms.get(image).into_iter().flatten()
@@ -87,26 +112,54 @@ impl Group {
         overlays.into_iter().flatten()
     }
 
+    pub(super) fn location(&self) -> Location<'static> {
+        if let Self::Vm { location, .. } = self { *location } else { Location::Beside }
+    }
+
+    /// The directories in which an interrupted run may have left temporary files.
+    pub(super) fn target_directories(&self) -> Vec<PathBuf> {
+        match self {
+            Self::Vm { images, location: Location::Hidden, .. } => images.iter().map(|image| hidden::directory_of(image)).collect(),
+            _ => self.directories().into_iter().map(Path::to_owned).collect(),
+        }
+    }
+
+    /// The images of a VM, and the files that may be its snapshots. A directory that hundreds of VMs may share is listed only if new
+    /// snapshots go there, because only then can another run have added some.
+    fn files_of_vm(&self) -> Result<BTreeSet<PathBuf>> {
+        let Self::Vm { images, directories, location, named_beside, .. } = self else { return Ok(BTreeSet::new()) };
+        let mut files = BTreeSet::from_iter(images.iter().chain(named_beside).cloned());
+        let mut with_hidden = images.clone();
+        for dir in self.directories() {
+            let is_own = directories.contains(dir);
+            if is_own {
+                with_hidden.extend(hidden::images_in(dir)?.into_iter().filter(|image| is_gone(image)));
+            }
+            if is_own || *location == Location::Beside {
+                let is_of_vm = |file: &PathBuf| image_of(file).is_some_and(|image| images.contains(&image) || is_own && is_gone(&image));
+                files.extend(list(dir)?.files.into_iter().map(|entry| entry.path).filter(is_of_vm));
+            }
+        }
+        for image in with_hidden {
+            let found = hidden::files_of(&image).with_context(|| format!("cannot read {}", escaped(hidden::directory_of(&image))))?;
+            files.extend(found);
+        }
+        Ok(files)
+    }
+
     pub(super) fn inventory(&self, schedule: &OsStr) -> Result<Inventory> {
         let mut inventory = Inventory::default();
-        // An image with several hard links is snapshotted under its first name.
-        let mut inodes = BTreeSet::new();
-        for dir in self.directories() {
-            let listing = list(dir)?;
-            inventory.has_special_files |= !listing.skipped.is_empty();
-            for entry in listing.files.iter().filter(|entry| self.may_concern(&entry.path)) {
-                let path = &entry.path;
-                let examined = mark::read(path, schedule).and_then(|scheduled| {
-                    if let Some(scheduled) = scheduled {
-                        inventory.terms.entry(scheduled.image).or_default().insert(scheduled.stamp, scheduled.terms);
-                    } else if self.has_image(entry)? && inodes.insert(entry.inode) {
-                        inventory.ids.insert(path.clone(), FileId::of(path)?);
-                        inventory.histories.insert(path.clone(), BTreeSet::new());
-                    }
-                    Ok(())
-                });
-                // Another host may have deleted the file since it was listed.
-                inventory.errors.extend(examined.err().filter(|_| !is_gone(path)));
+        if let Self::Vm { images, .. } = self {
+            for path in self.files_of_vm()? {
+                inventory.add(&path, schedule, || Ok(images.contains(&path)));
+            }
+        } else {
+            for dir in self.directories() {
+                let listing = list(dir)?;
+                inventory.has_special_files |= !listing.skipped.is_empty();
+                for entry in &listing.files {
+                    inventory.add(&entry.path, schedule, || self.has_image(entry));
+                }
             }
         }
         for (image, terms) in &inventory.terms {
@@ -118,13 +171,6 @@ impl Group {
             }
         }
         Ok(inventory)
-    }
-
-    /// Saves reading the marks of all snapshots in a directory that hundreds of VMs share.
-    fn may_concern(&self, file: &Path) -> bool {
-        let Self::Vm { images, directories, .. } = self else { return true };
-        images.contains(file)
-            || image_of(file).is_some_and(|image| images.contains(image) || directories.contains(dir_of(file)) && is_gone(image))
     }
 
     fn has_image(&self, entry: &Entry) -> Result<bool> {

@@ -6,6 +6,7 @@
 mod backing;
 mod findings;
 mod groups;
+mod location;
 mod lock;
 mod mark;
 mod record;

@@ -10,6 +10,7 @@ use jiff::{Timestamp, civil::DateTime, tz::Offset};
 use luna_client::escape::escaped;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::create::{TIME_FORMAT, time_as_name};
+use luna_client::snapshots::hidden;
 use luna_inventory::vm_files::FileId;
 use rustix::{fs::XattrFlags, io::Errno};
 use std::{
@@ -109,7 +110,11 @@ pub(super) fn read(file: &Path, schedule: &OsStr) -> Result<Option<Scheduled>> {
     let sequence = sequence.and_then(|text| str::from_utf8(text).ok()?.strip_suffix(' ')?.parse().ok());
     let Some(sequence) = sequence else { return Ok(None) };
     let terms = Terms::read(file)?;
-    Ok(is_snapshot(file)?.then(|| Scheduled { image: file.with_file_name(image), stamp: Stamp { sequence, time }, terms }))
+    Ok(is_snapshot(file)?.then(|| Scheduled {
+        image: hidden::revealed(file).with_file_name(image),
+        stamp: Stamp { sequence, time },
+        terms,
+    }))
 }
 
 /// Splits `IMAGE@SCHEDULE.TIME` into the image and the time.

@@ -10,6 +10,7 @@
 use super::backing::{keep_backing_file, need_for};
 use super::findings::Findings;
 use super::groups::{Group, Inventory, batches, is_gone, subdirectories};
+use super::location;
 use super::lock::DirectoryLock;
 use super::mark::{self, Terms, snapshot_name};
 use super::record;
@@ -26,10 +27,12 @@ use luna_client::lun_check::{Patience, require_lun};
 use luna_client::mounts;
 use luna_client::progress;
 use luna_client::snapshots::attribute::is_snapshot;
-use luna_client::snapshots::create::{self, MAX_IMAGES, file_name};
+use luna_client::snapshots::create::{self, Location, MAX_IMAGES};
 use luna_client::snapshots::new_file::{make_durable, remove_left};
 use luna_client::snapshots::source::Source;
+use luna_client::snapshots::{hidden, names};
 use luna_inventory::vm_files::{FileId, VmFiles};
+use luna_inventory::vms;
 use luna_inventory::vms::overlays::{Dependents, Need};
 use luna_lun::Reminder;
 use rustix::fs::{Mode, OFlags};
@@ -115,14 +118,18 @@ impl Schedule<'_> {
     }
 
     /// Runs the schedule once for the disks of a VM, on the calling thread. It records no job, and the caller keeps the backing files.
-    pub fn run_vm(&self, vm: &VmFiles) -> Report {
+    pub fn run_vm(&self, vm: &VmFiles, volume: &vms::Inventory) -> Report {
         let mut recorder = Recorder { report: Report::default(), on_outcome: &mut |_, _| {} };
         let mut findings = Findings::default();
-        // While a disk is broken, the snapshot of any layer may be needed for its repair.
-        let committed = if vm.defects.is_empty() { vm.committed.clone() } else { BTreeSet::new() };
-        let group =
-            Group::Vm { images: vm.disks().map(|disk| disk.path.clone()).collect(), directories: vm.directories.clone(), committed };
-        if let Err(error) = self.run_group(&group, &Dependents::default(), &mut findings, &mut recorder) {
+        let run = |location| {
+            let images = BTreeSet::from_iter(vm.disks().map(|disk| disk.path.clone()));
+            let named_beside = images.iter().flat_map(|image| volume.named_beside(image)).collect();
+            // While a disk is broken, the snapshot of any layer may be needed for its repair.
+            let committed = if vm.defects.is_empty() { vm.committed.clone() } else { BTreeSet::new() };
+            let group = Group::Vm { images, directories: vm.directories.clone(), committed, location, named_beside };
+            self.run_group(&group, &Dependents::default(), &mut findings, &mut recorder)
+        };
+        if let Err(error) = location::for_vm(volume.catalog.root(), vm).and_then(run) {
             recorder.fail(error);
         }
         conclude(recorder.report, vec![&mut findings])
@@ -154,7 +161,7 @@ impl Schedule<'_> {
         let mut can_create = true;
         // Most hosts find that another one has done the work, and write nothing.
         if !self.is_dry_run && self.has_work(&inventory) {
-            remove_left(group.directories().into_iter());
+            remove_left(group.target_directories().iter().map(PathBuf::as_path));
             match group.directories().into_iter().map(DirectoryLock::take).collect() {
                 Ok(taken) => locks = taken,
                 // A lower --keep must be able to free space. No other run is at work in a directory that has no lock file.
@@ -173,13 +180,14 @@ impl Schedule<'_> {
         // Without the locks, the period may have ended since the check above. The next run takes that snapshot.
         let is_creating = can_create && (self.is_dry_run || !locks.is_empty());
         held_locks::require_all()?;
-        let new = if is_creating { self.create_due(&mut inventory, retention, recorder) } else { None };
+        let new = if is_creating { self.create_due(&mut inventory, group.location(), retention, recorder) } else { None };
         findings.add(group, &inventory, self.is_dry_run);
         self.prune(&inventory, dependents, retention, new, recorder)?;
         if !self.is_dry_run {
             self.store_retention(&inventory, retention);
             for overlay in group.committed().filter(|overlay| is_gone(overlay)) {
                 self.prune_committed(overlay, &inventory, dependents, recorder)?;
+                hidden::remove_empty_directories(overlay);
             }
         }
         self.report_orphans(&inventory, recorder)
@@ -245,11 +253,17 @@ impl Schedule<'_> {
     }
 
     fn snapshot_path(&self, image: &Path, time: Timestamp) -> Result<PathBuf> {
-        Ok(image.with_file_name(file_name(image, &snapshot_name(self.name, time))?))
+        Ok(names::locate(&Location::Beside.path_of(image, &snapshot_name(self.name, time))?))
     }
 
     /// Snapshots each batch in which an image is due, and adds the snapshots to the inventory. Returns their stamp.
-    fn create_due(&self, inventory: &mut Inventory, retention: Option<Policy>, recorder: &mut Recorder<'_>) -> Option<Stamp> {
+    fn create_due(
+        &self,
+        inventory: &mut Inventory,
+        location: Location<'_>,
+        retention: Option<Policy>,
+        recorder: &mut Recorder<'_>,
+    ) -> Option<Stamp> {
         let now = Timestamp::from_second(Timestamp::now().as_second()).ok()?;
         let mut images = Vec::new();
         for image in inventory.histories.keys() {
@@ -272,7 +286,7 @@ impl Schedule<'_> {
             let is_extra = self.is_forced && batch.iter().any(|image| !self.policy.is_due(&inventory.histories[image], now));
             let terms: Vec<_> =
                 batch.iter().map(|image| Terms { policy: retention, image: inventory.ids.get(image).copied(), is_extra }).collect();
-            match self.create_batch(batch, &terms, stamp) {
+            match self.create_batch(batch, location, &terms, stamp) {
                 Ok(snapshots) => {
                     snapshots.iter().for_each(|snapshot| recorder.add(Outcome::Created, snapshot));
                     for (image, terms) in batch.iter().zip(terms) {
@@ -286,7 +300,7 @@ impl Schedule<'_> {
         Some(stamp)
     }
 
-    fn create_batch(&self, images: &[PathBuf], terms: &[Terms], stamp: Stamp) -> Result<Vec<PathBuf>> {
+    fn create_batch(&self, images: &[PathBuf], mut location: Location<'_>, terms: &[Terms], stamp: Stamp) -> Result<Vec<PathBuf>> {
         if self.is_dry_run {
             return images.iter().map(|image| self.snapshot_path(image, stamp.time)).collect();
         }
@@ -295,8 +309,14 @@ impl Schedule<'_> {
             // The snapshot would pass for the last one of the previous file, whose real last one would then expire.
             ensure!(terms.image == Some(FileId::of(image)?), "{} has just been replaced; run the command again", escaped(image));
         }
+        if location == Location::Hidden
+            && let Err(error) = images.iter().try_for_each(|image| create::create_hidden_directory(image))
+        {
+            progress::warn(format!("{}; the snapshots go beside their images", one_line(&error)));
+            location = Location::Beside;
+        }
         let remaining = RefCell::new(terms.iter());
-        create::snapshots(sources, &snapshot_name(self.name, stamp.time), None, |file| {
+        create::snapshots(sources, &snapshot_name(self.name, stamp.time), location, |file| {
             mark::write(file, self.name, stamp)?;
             remaining.borrow_mut().next().map_or(Ok(()), |terms| terms.write(file))
         })

@@ -32,7 +32,7 @@ pub fn period_counts(counts: [Option<u16>; 3]) -> Counts {
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "A repository is a directory on other storage, such as an NFS share. It holds plain qcow2 files, which qemu-img can \
-restore without Luna. To back up all VMs every night, use 'luna protect --backup'.
+restore without Luna. To back up all VMs every night, use 'luna protect DIR --backup REPOSITORY'.
 
 A word that is the name of one VM and the path of another is refused. ./PATH is always a path from the root of the volume.
 

@@ -76,7 +76,7 @@ impl Outcome for BackedUp {
 }
 
 fn back_up(args: &RunArgs) -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "only root can run backups; other users can use 'luna export'");
+    ensure!(rustix::process::geteuid().is_root(), "only root can run backups; other users can use 'luna export SNAPSHOT FILE'");
     let _lun = require_lun_of(&args.paths[0], None)?;
     luna_protect::definitions::save_for_backup(&args.paths)?;
     args.paths.iter().try_for_each(|path| require_unambiguous_path(path))?;
@@ -170,7 +170,7 @@ struct HoldOutcome {
 impl Outcome for HoldOutcome {
     fn text(&self) -> String {
         match escaped(self.backups.join(", ")) {
-            names if self.held => format!("{names} is held until you run 'luna backup release'"),
+            names if self.held => format!("{names} is held until you run 'luna backup release REPOSITORY VM'"),
             names if names.is_empty() => "nothing to release".to_owned(),
             names => format!("released {names}"),
         }

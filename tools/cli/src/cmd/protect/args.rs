@@ -69,7 +69,7 @@ pub struct StartArgs {
 pub struct PolicyArgs {
     /// Keep this many snapshots, for example hourly=24,daily=7,weekly=4, or 'off'
     ///
-    /// The snapshots are named IMAGE@protect.TIME. Counts are lowered only with --shorten.
+    /// The snapshots are named IMAGE@protect.TIME, and lie in .luna-snapshots, except on Proxmox VE and Kubernetes. Counts are lowered only with --shorten.
     #[arg(long, value_name = "PERIOD=COUNT,...", value_parser = parse_switch::<luna_schedule::Policy>)]
     snapshots: Option<Switch<luna_schedule::Policy>>,
     /// Allow lower counts than the present ones, and delete the snapshots that exceed them
@@ -146,6 +146,9 @@ pub struct JobArgs {
     pub kind: JobKind,
     /// The VM
     pub dir: PathBuf,
+    /// Read the part of the catalog that concerns it from the standard input
+    #[arg(long)]
+    pub excerpt: bool,
     #[command(flatten)]
     pub start: StartArgs,
 }

@@ -18,6 +18,7 @@ use luna_inventory::jobs::{JobKind, JobStore};
 use luna_inventory::vms::Catalog;
 use luna_inventory::vms::selection::require_unambiguous_path;
 use luna_protect::change::{self, Settings};
+use luna_protect::excerpt::Excerpt;
 use luna_protect::report::Report;
 use luna_protect::service;
 use luna_protect::upkeep::{self, Chore, publish_after};
@@ -87,7 +88,8 @@ pub fn run_job(args: &JobArgs) -> Result<()> {
         // A guest may wait for this job, while it is frozen or its image is locked for a snapshot.
         luna_sys::priority::leave_batch();
     }
-    if worker::run(args.kind, &args.dir, urgency)? && urgency == Urgency::Routine && args.kind != JobKind::Snapshot {
+    let excerpt = if args.excerpt { Excerpt::receive()? } else { Excerpt::default() };
+    if worker::run(args.kind, &args.dir, urgency, &excerpt)? && urgency == Urgency::Routine && args.kind != JobKind::Snapshot {
         progress::notice(format!("{}: new {}", escaped(&args.dir), args.kind.product()));
     }
     Ok(())

@@ -21,7 +21,7 @@ pub(super) fn print(store: &JobStore, report: &Report, lists_vms: bool) {
     } else if report.hosts.is_empty() && luna_client::system::is_active("luna-protect.service") {
         println!("service  running on this host; it takes up a new policy within a minute");
     } else if report.hosts.is_empty() {
-        println!("service  not seen on any host yet; run 'luna setup' or 'systemctl enable --now luna-protect' on each");
+        println!("service  not seen on any host yet; run 'luna setup LUN DIR' or 'systemctl enable --now luna-protect' on each");
     } else {
         println!("service  {}", report.hosts.iter().map(escaped).collect::<Vec<_>>().join(", "));
     }

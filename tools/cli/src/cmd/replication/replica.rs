@@ -85,7 +85,7 @@ Examples:
         register: bool,
     },
     /// Begin a planned failover at the primary site: send the last recovery points of the stopped VMs
-    #[command(after_help = "When it has succeeded, run 'luna replica failover --replace' at the other site.
+    #[command(after_help = "When it has succeeded, run 'luna replica failover DIR --replace' at the other site.
 
 Examples:
   luna replica handover /srv/vms
@@ -187,7 +187,7 @@ fn hand_over(selection: &Selection) -> Result<()> {
             println!("{}: {outcome}", escaped(&vm.vm));
         }
         if failed == 0 {
-            println!("Keep these VMs off here, and run 'luna replica failover --replace --register' at the other site.");
+            println!("Keep these VMs off here, and run 'luna replica failover DIR --replace --register' at the other site.");
         }
     }
     ensure!(failed == 0, "{failed} of {} VMs were not handed over; do not fail those over until this command has succeeded", vms.len());

@@ -15,9 +15,9 @@ use std::{io::Write, path::PathBuf, time::Duration};
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Takes a crash-consistent recovery point of the images, and sends it to a Luna volume on another site over ssh. After the \
-first copy, only changes are sent, and an interrupted transfer resumes. Run 'luna replica failover' on the other site to fail over.
+first copy, only changes are sent, and an interrupted transfer resumes. Run 'luna replica failover DIR' on the other site to fail over.
 
-To send recovery points regularly, use 'luna protect --replicate'.
+To send recovery points regularly, use 'luna protect DIR --replicate HOST:DIR'.
 
 Exit status: 0 on success, 1 on failure, 3 if an administrator must decide, for example because the other site has taken over.
 
@@ -126,7 +126,7 @@ pub fn run(args: &SendArgs) -> Result<()> {
         let _ = luna_protect::handover::note_final_send(&args.images[0]);
     }
     if result.is_ok() && args.is_final && !args.json {
-        println!("This site is no longer the primary one. Keep the VM off here, and run 'luna replica failover' at the other site.");
+        println!("This site is no longer the primary one. Keep the VM off here, and run 'luna replica failover DIR' at the other site.");
     }
     result
 }

@@ -71,7 +71,7 @@ pub(super) fn remount(dir: &Path, lost: Number, lost_owner: Number, entry: &Fsta
     let mut delay = MIN_RETRY_DELAY;
     for attempt in 1..=MAX_ATTEMPTS {
         if let Some(mount) = mounts::at(dir)?.filter(Mount::is_luna) {
-            ensure!(is_usable(&mount, lost_owner), "{shown} is still mounted; run 'luna umount --lazy' on it, and mount it again");
+            ensure!(is_usable(&mount, lost_owner), "{shown} is still mounted; run 'luna umount --lazy {shown}', and mount it again");
             say(&format!("{shown} was mounted again by someone else"));
             return Ok(());
         }
@@ -116,7 +116,7 @@ fn try_mount(dir: &Path, entry: &FstabEntry, earlier: &[u64], deadline: Instant)
     let times: Vec<String> = earlier.iter().copied().chain([luna_lun::boottime_ms()]).map(|time| time.to_string()).collect();
     let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
     command.arg("mount").arg("-o").arg(&entry.options).arg("--").arg(&entry.source).arg(dir).env(REMOUNTED_AT, times.join(" "));
-    let child = command.spawn().context("cannot run 'luna mount'")?;
+    let child = command.spawn().context("cannot start 'luna mount'")?;
     match limited::wait(child, deadline.saturating_duration_since(Instant::now()))? {
         Outcome::Exited(status) => Ok(status.success()),
         // Its daemon gives up when the command exits.

@@ -41,7 +41,7 @@ pub(super) fn format(scene: &Scene) -> Vec<Finding> {
 
 pub(super) fn copy(scene: &Scene) -> Vec<Finding> {
     let (Some((lun, _)), Some(mismatch)) = (&scene.given, &scene.mismatch) else { return Vec::new() };
-    let advice = "mount it with -o standalone to read files, or run 'luna resignature' on it; see 'luna help resignature'";
+    let advice = "mount it with -o standalone to read files, or run 'luna resignature LUN' on it; see 'luna help resignature'";
     vec![finding(State::Bad, lun, format!("this LUN is a copy: {mismatch}"), "no host can mount it for writing", advice)]
 }
 

@@ -38,7 +38,8 @@ fn obstacle(name: &str) -> Option<Finding> {
     let (first, last) = MIGRATION_PORTS.into_inner();
     let is_open = |address: &&SocketAddr| connect(**address, last).err().is_none_or(|error| error.kind() == ErrorKind::ConnectionRefused);
     let Some(address) = addresses.iter().find(is_open) else {
-        let advice = format!("run 'luna setup' again on {name}, which admits this host to the TCP ports {first}-{last} in its firewall");
+        let advice =
+            format!("run 'luna setup LUN DIR' again on {name}, which admits this host to the TCP ports {first}-{last} in its firewall");
         return warning("this host cannot reach its migration ports".into(), advice);
     };
     if can_log_in(name) || LIBVIRT_PORTS.iter().any(|port| connect(*address, *port).is_ok()) {

@@ -22,8 +22,8 @@ pub(super) const VM_DOWN: Explanation = Explanation {
 
 pub(super) const HA_AT_RISK: Explanation = Explanation {
     title: "High availability is at risk",
-    cause: "A host lacks something that HA needs, the other hosts could not run all VMs of a failed one, or a VM is paused by an error. \
-        `luna ha DIR` gives the reason for each host and VM.",
+    cause: "A host lacks something that HA needs, the other hosts could not run all VMs of a failed one, a VM is paused by an error, or a \
+        VM has moved to a volume without HA. `luna ha DIR` gives the reason for each host and VM.",
     impact: "If a host failed now, some VMs might stay down.",
     response: "HA keeps restarting the VMs that it can, and notices by itself when the cause is gone.",
     steps: &[
@@ -37,8 +37,8 @@ pub(super) const HA_AT_RISK: Explanation = Explanation {
 
 pub(super) const VM_UNPROTECTED: Explanation = Explanation {
     title: "A VM is not protected",
-    cause: "A VM lacks a copy that its policy demands, a copy is incomplete or damaged, or the VM's disks are gone. `luna protect DIR` \
-        gives the reason for each VM.",
+    cause: "A VM lacks a copy that its policy demands, a copy is incomplete or damaged, the VM's disks are gone, or it has moved to a \
+        volume without a policy. `luna protect DIR` gives the reason for each VM.",
     impact: "A running VM is not affected, but a restore would lose more than you have planned for, or fail.",
     response: "The service `luna-protect` retries failed jobs. It keeps the last backups of a VM whose disks are gone.",
     steps: &[

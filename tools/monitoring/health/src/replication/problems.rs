@@ -65,7 +65,7 @@ fn problem(set: &Set) -> Option<Problem> {
         }
         SetHealth::Superseded => {
             let why = format!("another site has taken over as the primary site of {dir}, so the images here are outdated");
-            let action = "do not run their VMs on this site. To prepare the failback, run 'luna protect --replicate' on the other site, with this site as the target. If the failover was a mistake, send once from this site with --claim";
+            let action = "do not run their VMs on this site. To prepare the failback, run 'luna protect DIR --replicate HOST:DIR' on the other site, with this site as the target. If the failover was a mistake, send once from this site with --claim";
             degraded(Kind::ReplicationSuperseded, why, action.into())
         }
         SetHealth::Unreadable => {

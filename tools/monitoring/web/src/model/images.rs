@@ -6,11 +6,13 @@ use crate::history::{Chart, Load, Rate, generation_of};
 use crate::inventory::{Image, Snapshot, may_be_same};
 use crate::observations::{Freshness, Observations};
 use luna_client::escape::escaped;
+use luna_client::snapshots::names::image_of;
 use luna_control::disks::OpenDisk;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 #[derive(Clone, Serialize)]
@@ -118,14 +120,14 @@ impl<'a> Images<'a> {
             let order = if is_ascending { one.compare(other, column) } else { other.compare(one, column) };
             order.then_with(|| one.compare(other, Column::Name))
         });
-        let mut snapshot_names = BTreeMap::<&str, Vec<&str>>::new();
+        let mut snapshot_names = BTreeMap::<PathBuf, Vec<&str>>::new();
         if !query.search.is_empty() {
             for Snapshot { file, .. } in seen.inventory.value.snapshots.values() {
-                snapshot_names.entry(file.rsplit_once('@').unwrap_or_default().0).or_default().push(file);
+                snapshot_names.entry(image_of(Path::new(&**file)).unwrap_or_default()).or_default().push(file);
             }
         }
         let images = query.select(rows, |Row { image, hosts, .. }| {
-            let snapshots = snapshot_names.get(&*image.file).map_or_default(|names| names.join(" "));
+            let snapshots = snapshot_names.get(Path::new(&*image.file)).map_or_default(|names| names.join(" "));
             format!("{} {} {} {snapshots}", image.file, hosts.join(" "), image.claim.as_deref().unwrap_or_default())
         });
         Self { freshness: seen.inventory.freshness(seen.volume_obstacle()), images }

@@ -18,7 +18,7 @@ use crate::owners::register::Register;
 use crate::proxmox::firewall_file;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, key, lock};
 use crate::store::hosts::{Hosts, Members, Report};
-use crate::store::instants::{Instant, snapshot_path};
+use crate::store::instants::Instant;
 use crate::store::versions::{History, Origin};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
@@ -27,6 +27,7 @@ use luna_client::held_locks;
 use luna_client::images::{HEAD_BYTES, rebased_header};
 use luna_client::progress;
 use luna_client::snapshots::attribute::is_snapshot;
+use luna_client::snapshots::names::snapshot_path;
 use luna_client::snapshots::rollback::keep_content;
 use luna_client::snapshots::users::require_unused;
 use luna_inventory::jobs::JobStore;
@@ -81,7 +82,7 @@ impl Recovery {
         }
         let is_free = |occasion: &String| {
             let mut images = subjects.iter().flat_map(|(_, images)| images);
-            images.all(|image| snapshot_path(image, &format!("before-{occasion}")).symlink_metadata().is_err())
+            images.all(|image| snapshot_path(image, format!("before-{occasion}")).symlink_metadata().is_err())
         };
         let numbered = (2..u32::MAX).map(|number| format!("{occasion}-{number}"));
         let occasion = [occasion.to_owned()].into_iter().chain(numbered).find(is_free).context("no name for a snapshot is free")?;

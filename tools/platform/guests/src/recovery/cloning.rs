@@ -15,12 +15,12 @@ use super::stored_state::State;
 use crate::firmware::NVRAM_SUFFIX;
 use crate::guest;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory};
-use crate::store::instants::snapshot_path;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::{escaped, lossy_path};
 use luna_client::images::Format;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::create;
+use luna_client::snapshots::names::snapshot_path;
 use luna_client::snapshots::new_file::{NewFile, NewKind, make_durable};
 use luna_client::snapshots::source::Source;
 use luna_client::snapshots::users::require_unused;
@@ -113,7 +113,7 @@ impl<'a> Original<'a> {
         {
             fs::remove_file(left)?;
         }
-        self.temporary_files = create::snapshots(sources, TEMPORARY_SNAPSHOT.as_ref(), None, |_| Ok(()))?;
+        self.temporary_files = create::snapshots(sources, TEMPORARY_SNAPSHOT.as_ref(), create::Location::Beside, |_| Ok(()))?;
         self.add_snapshot(&images, TEMPORARY_SNAPSHOT);
         Ok(())
     }

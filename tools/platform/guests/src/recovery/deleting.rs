@@ -15,7 +15,8 @@ use luna_client::file_flags::require_unprotected;
 use luna_client::images::Format;
 use luna_client::paste;
 use luna_client::snapshots::attribute::is_snapshot;
-use luna_client::snapshots::names::{dir_of, possible_images};
+use luna_client::snapshots::hidden;
+use luna_client::snapshots::names::{dir_of, image_of, named_after, possible_images};
 use luna_client::snapshots::new_file::make_durable;
 use luna_client::snapshots::users::require_unused;
 use luna_inventory::disks::{SpaceReader, freed_together};
@@ -156,10 +157,10 @@ impl<'a> Deletion<'a> {
         let former = committed.map(|overlay| self.absolute(overlay)).filter(|overlay| !overlay.exists());
         let images = BTreeSet::from_iter(self.images.iter().cloned().chain(former));
         let dependents = Dependents::default();
-        for directory in BTreeSet::from_iter(images.iter().map(|image| dir_of(image))) {
-            for path in entries(directory)? {
+        for own in &images {
+            for path in named_after(own).with_context(|| format!("cannot list the snapshots of {}", escaped(own)))? {
                 let image = possible_images(&path).find(|image| images.contains(image) || matches!(is_snapshot(image), Ok(false)));
-                if !image.is_some_and(|image| images.contains(&image)) || !matches!(is_snapshot(&path), Ok(true)) {
+                if image.as_ref() != Some(own) || !matches!(is_snapshot(&path), Ok(true)) {
                     continue;
                 }
                 match self.vm.need_for(&dependents, &path)? {
@@ -257,6 +258,10 @@ impl<'a> Deletion<'a> {
         // Only an overlay leads to its backing file.
         for file in self.snapshots.iter().chain(self.images.iter().rev()) {
             remove(file)?;
+        }
+        let images = self.vm.description.layers().map(|layer| self.absolute(&layer.path));
+        for image in images.chain(self.snapshots.iter().filter_map(|snapshot| image_of(snapshot))).filter(|image| !image.exists()) {
+            hidden::remove_empty_directories(&image);
         }
         make_durable(&store.path(""))?;
         self.undefine()?;

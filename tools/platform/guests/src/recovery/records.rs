@@ -4,7 +4,7 @@ use super::configuration;
 use crate::guest::{Disk, Guest, GuestId};
 use crate::host::{Host, entries, read_file};
 use crate::libvirt;
-use crate::store::instants::snapshot_path;
+use luna_client::snapshots::names::snapshot_path;
 use luna_recovery::PlatformRecord;
 
 /// A snapshot whose time cannot be read counts as a recent one.

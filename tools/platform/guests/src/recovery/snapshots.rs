@@ -1,15 +1,15 @@
 //! Finds the snapshots that have all disks of a VM.
 
 use super::site::Site;
-use crate::host::{entries, modified};
+use crate::host::modified;
 use crate::store::directory::Directory;
-use crate::store::instants::{self, Instant, snapshot_path};
-use anyhow::{Error, Result, anyhow, bail, ensure};
+use crate::store::instants::{self, Instant};
+use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::local_time::{DayBound, is_latest, parse_local};
 use luna_client::paste;
 use luna_client::snapshots::attribute::{SCHEDULE_MARK, is_snapshot, read};
-use luna_client::snapshots::names::dir_of;
+use luna_client::snapshots::names::{name_of, named_after, snapshot_path};
 use luna_inventory::jobs::JobStore;
 use luna_inventory::vms::Description;
 use std::path::{Path, PathBuf};
@@ -57,9 +57,9 @@ fn snapshots_of(root: &Path, recorded: Vec<Instant>, disks: &[PathBuf], required
         });
     }
     if let Some(first) = required.first() {
-        let prefix = format!("{}@", first.display());
-        for path in entries(dir_of(first))? {
-            let Some(name) = path.to_str().and_then(|path| path.strip_prefix(&prefix)) else { continue };
+        for path in named_after(first).with_context(|| format!("cannot list the snapshots of {}", escaped(first)))? {
+            let name = name_of(&path, first).unwrap_or_default();
+            let Some(name) = name.to_str() else { continue };
             let has_snapshot = |disk: &PathBuf| matches!(is_snapshot(&snapshot_path(disk, name)), Ok(true));
             if found.iter().all(|known| known.name != name) && required.iter().all(has_snapshot) {
                 let time = read(&path, SCHEDULE_MARK).ok().and_then(|_| parse_local(name.rsplit('.').next()?, DayBound::End));

@@ -4,11 +4,11 @@
 
 use super::named::NamedVm;
 use super::stored::record_snapshot;
-use crate::store::instants::snapshot_path;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::snapshots::attribute::is_snapshot;
-use luna_client::snapshots::create::{self, MAX_IMAGES};
+use luna_client::snapshots::create::{self, Location, MAX_IMAGES};
+use luna_client::snapshots::names::snapshot_path;
 use luna_client::snapshots::new_file::make_durable;
 use luna_client::snapshots::source::Source;
 use luna_client::{paste, progress};
@@ -69,10 +69,10 @@ impl NamedVm {
         }
         let images = self.own_images(inventory)?;
         if is_dry_run {
-            return create::plan(&open_all(&images)?, name.as_ref(), None);
+            return create::plan(&open_all(&images)?, name.as_ref(), Location::Beside);
         }
         let saved = self.known.description.as_ref().context("its definition could not be saved on the volume")?;
-        let files = create::snapshots(open_all(&images)?, name.as_ref(), None, |_| Ok(()))?;
+        let files = create::snapshots(open_all(&images)?, name.as_ref(), Location::Beside, |_| Ok(()))?;
         record_snapshot(&self.store, saved, name, &images)?;
         Ok(files)
     }

@@ -5,6 +5,7 @@
 use super::directory::Directory;
 use anyhow::Result;
 use luna_client::local_time::now_ms;
+use luna_client::snapshots::names::snapshot_path;
 use luna_inventory::vm_files::FileId;
 use luna_inventory::vms::Description;
 use serde::{Deserialize, Serialize};
@@ -13,13 +14,6 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 const FILE: &str = "instants.json";
-
-/// `IMAGE@NAME`.
-pub(crate) fn snapshot_path(image: &Path, name: &str) -> PathBuf {
-    let mut path = image.to_owned();
-    path.as_mut_os_string().push(format!("@{name}"));
-    path
-}
 
 /// A guest at the time of a snapshot. Paths are relative to the root of the volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -35,6 +35,7 @@ pub(super) fn find(traffic: &[OpenDisk], named: &BTreeSet<u64>, device: &str) ->
             exclusive: Some(used),
             snapshots_exclusive: Some(0),
             snapshots_reclaimable: Some(0),
+            reclaimable: Some(0),
             deleted: true,
             ..Disk::default()
         };

@@ -19,14 +19,16 @@ pub struct Disk {
     pub size: u64,
     /// Space of its data, also of what it shares with snapshots.
     pub used: u64,
-    /// Space that becomes free if the file alone is deleted. This and the two totals below are `None` if they could not be counted.
+    /// Space that becomes free if the file alone is deleted. This and the three totals below are `None` if they could not be counted.
     pub exclusive: Option<u64>,
-    /// The number of snapshots `IMAGE@NAME` beside it, and of those that its backups keep.
+    /// The number of its snapshots `IMAGE@NAME`, and of those that its backups keep.
     pub snapshots: u64,
     /// The sum of their exclusive space.
     pub snapshots_exclusive: Option<u64>,
     /// Space that becomes free if all of them are deleted.
     pub snapshots_reclaimable: Option<u64>,
+    /// Space that becomes free if the image is deleted with all of them.
+    pub reclaimable: Option<u64>,
     /// Hosts that write it, or have it open for writing and wrote it before.
     pub writers: Vec<String>,
     /// When the first of them began, in milliseconds since 1970.

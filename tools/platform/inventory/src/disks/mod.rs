@@ -10,7 +10,7 @@ mod snapshots;
 mod space;
 
 pub use disk::{Disk, Opener};
-pub use reclaimable::{origin_of, reclaimable_bytes, reclaimable_in_chain};
+pub use reclaimable::{ChainSpace, origin_of, reclaimable_bytes, reclaimable_in_chain};
 pub use snapshots::Snapshot;
 pub use space::{STILL_FREEING, SpaceReader, human_or_unknown};
 
@@ -20,6 +20,7 @@ use luna_client::concurrent;
 use luna_client::images::{Entry, Policy};
 use luna_client::mounts;
 use luna_client::snapshots::attribute::UnknownAttribute;
+use luna_client::snapshots::hidden;
 use luna_client::snapshots::names::possible_images;
 use luna_control::{Status, disks::OpenDisk};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,17 +56,22 @@ pub fn all_disks(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy, co
         files.iter_mut().chain(groups.values_mut().filter(|group| counts_each_snapshot || group.len() == 1).flatten()),
     );
     concurrent::map(files.iter_mut(), |(image, disk)| {
-        let group = groups.get(image).into_iter().flatten();
-        let paths: Vec<PathBuf> = group.clone().map(|(path, _)| path.clone()).collect();
-        disk.snapshots = paths.len() as u64;
-        disk.snapshots_exclusive = group.map(|(_, snapshot)| snapshot.exclusive).sum();
-        disk.snapshots_reclaimable = match paths.len() {
-            0 | 1 => disk.snapshots_exclusive,
-            _ => freed_together(&spaces, &paths, std::slice::from_ref(image), disk.snapshots_exclusive),
-        };
+        add_totals(&spaces, image, disk, groups.get(image).unwrap_or(&Files::new()));
     });
     files.append(&mut chained);
     Ok(files.into_values().chain(deleted_disks(mount, traffic, policy, named)?).collect())
+}
+
+fn add_totals(spaces: &SpaceReader, image: &Path, disk: &mut Disk, snapshots: &Files) {
+    let mut paths = Vec::from_iter(snapshots.keys().cloned());
+    disk.snapshots = paths.len() as u64;
+    disk.snapshots_exclusive = snapshots.values().map(|snapshot| snapshot.exclusive).sum();
+    disk.snapshots_reclaimable = match paths.len() {
+        0 | 1 => disk.snapshots_exclusive,
+        _ => freed_together(spaces, &paths, &[image.to_owned()], disk.snapshots_exclusive),
+    };
+    paths.push(image.to_owned());
+    disk.reclaimable = if snapshots.is_empty() { disk.exclusive } else { freed_together(spaces, &paths, &[], None) };
 }
 
 /// Removes the images whose snapshots the daemon can sum up in one reply, together with those snapshots. Returns the images, and the inode
@@ -94,7 +100,10 @@ fn describe_chain(spaces: &SpaceReader, root: &Path, policy: Policy, group: &[En
     let (image, snapshots) = group.split_first().filter(|(image, snapshots)| snapshots.len() > 1 && !image.is_named_like_snapshot())?;
     let mut disk = describe(root, policy, image).ok()?.filter(|disk| !disk.is_snapshot)?;
     disk.snapshots = snapshots.len() as u64;
-    disk.snapshots_reclaimable = Some(reclaimable_in_chain(spaces, &image.path, snapshots.iter().map(|entry| entry.inode).collect())?);
+    let chain = reclaimable_in_chain(spaces, &image.path, snapshots.iter().map(|entry| entry.inode).collect())?;
+    disk.snapshots_reclaimable = Some(chain.without_image);
+    let count_each = || freed_together(spaces, &Vec::from_iter(group.iter().map(|entry| entry.path.clone())), &[], None);
+    disk.reclaimable = chain.with_image.or_else(count_each);
     disk.exclusive = spaces.read(&image.path).ok()?.map(|space| space.exclusive);
     Some(disk)
 }
@@ -108,22 +117,30 @@ pub fn images_and_snapshots(mount: &mounts::Mount, traffic: &[OpenDisk], policy:
     Ok((images.collect(), snapshots))
 }
 
-/// One file of any size, with the snapshots beside it. `image` has no symbolic links.
+/// One file of any size, with its snapshots. `image` has no symbolic links.
 pub fn one_disk(mount: &mounts::Mount, image: &Path) -> Result<(Disk, Vec<Snapshot>)> {
     let mut entries = Policy::AllFiles.list(image.parent().unwrap_or(image))?.files;
+    if !hidden::files_of(image)?.is_empty() {
+        entries.extend(Policy::AllFiles.list(&hidden::directory_of(image))?.files);
+    }
     entries.retain(|entry| entry.path == image || possible_images(&entry.path).any(|other| other == image));
     let (mut files, _) = examine(&mount.dir, Policy::AllFiles, entries)?;
     let spaces = SpaceReader::quick();
     count_exclusive(&spaces, files.iter_mut());
     let snapshots = snapshots::among(&mount.dir, &files);
-    let group = take_snapshots(&mut files).remove(image).unwrap_or_default();
+    let mut groups = take_snapshots(&mut files);
+    // Only root can read the store.
+    let bases = Policy::AllFiles
+        .walk(&mount.dir.join(STORE_DIRECTORY))
+        .flatten()
+        .filter(|entry| !entry.path.with_file_name("").ends_with(STORE_DIRECTORY));
+    let (bases, _) = examine(&mount.dir, Policy::AllFiles, bases.collect())?;
+    files.extend(bases.into_iter().filter(|(_, base)| base.is_snapshot));
+    take_backup_bases(&spaces, &mount.dir, &mut files, &mut groups);
+    let mut group = groups.remove(image).unwrap_or_default();
+    count_exclusive(&spaces, group.iter_mut().filter(|(_, snapshot)| snapshot.exclusive.is_none()));
     let mut disk = files.remove(image).ok_or_else(|| anyhow::anyhow!("it is not a regular file"))?;
-    disk.snapshots = group.len() as u64;
-    disk.snapshots_exclusive = group.values().map(|snapshot| snapshot.exclusive).sum();
-    disk.snapshots_reclaimable = match group.len() {
-        0 | 1 => disk.snapshots_exclusive,
-        _ => freed_together(&spaces, &group.into_keys().collect::<Vec<_>>(), &[image.to_owned()], disk.snapshots_exclusive),
-    };
+    add_totals(&spaces, image, &mut disk, &group);
     Ok((disk, snapshots))
 }
 
@@ -210,7 +227,7 @@ fn count_exclusive<'a>(spaces: &SpaceReader, files: impl Iterator<Item = (&'a Pa
     });
 }
 
-/// Removes the snapshots that are in the same directory as their image, and returns them by image.
+/// Removes the snapshots that are named after one of the images, and returns them by image.
 fn take_snapshots(files: &mut Files) -> BTreeMap<PathBuf, Files> {
     let with_image = |path: &PathBuf| Some((path.clone(), snapshots::image_of(path, files).filter(|image| files.contains_key(image))?));
     let pairs: Vec<_> = files.iter().filter(|(_, file)| file.is_snapshot).filter_map(|(path, _)| with_image(path)).collect();

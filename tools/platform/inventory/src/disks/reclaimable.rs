@@ -103,14 +103,27 @@ pub fn origin_of(spaces: &SpaceReader, file: &Path, generations: u32, inode: u64
 struct Chain {
     snapshots: Vec<u64>,
     freed_blocks: u64,
+    #[serde(default)]
+    blocks_with_image: Option<u64>,
+}
+
+/// The bytes that deleting the snapshots of an image frees.
+pub struct ChainSpace {
+    /// If the image stays.
+    pub without_image: u64,
+    /// If it goes too. `None` if the daemon cannot tell.
+    pub with_image: Option<u64>,
 }
 
 /// [`reclaimable_bytes`] with one request. `None` unless these inodes are exactly the chain of the image, and the daemon can count it.
-pub fn reclaimable_in_chain(spaces: &SpaceReader, image: &Path, mut inodes: Vec<u64>) -> Option<u64> {
+pub fn reclaimable_in_chain(spaces: &SpaceReader, image: &Path, mut inodes: Vec<u64>) -> Option<ChainSpace> {
     let mut chain: Chain = Route::to_file(spaces, image).ask("chain").ok()?;
     chain.snapshots.sort_unstable();
     inodes.sort_unstable();
-    (chain.snapshots == inodes).then_some(chain.freed_blocks * BLOCK_U64)
+    (chain.snapshots == inodes).then_some(ChainSpace {
+        without_image: chain.freed_blocks * BLOCK_U64,
+        with_image: chain.blocks_with_image.map(|blocks| blocks * BLOCK_U64),
+    })
 }
 
 /// The versions of one volume, by inode number.

@@ -220,7 +220,7 @@ impl<'a> Assembly<'a> {
             let path = &entry.path;
             let is_skipped =
                 |image: &Path| self.depth == Depth::Glance && paths.contains(image.as_os_str()) || self.belongs_to_other(image);
-            if image_of(path).is_some_and(is_skipped) && !has_image_extension(path)
+            if image_of(path).as_deref().is_some_and(is_skipped) && !has_image_extension(path)
                 || Policy::Schedule.ignores(path)
                 || self.source.is_some() && self.catalog.owner_of(path).is_some()
                 || self.vm.excluded.contains(path)
@@ -365,6 +365,7 @@ impl<'a> Assembly<'a> {
     fn add_dependency(&mut self, image: &Path, reference: &Reference) {
         let resolved = self.resolve_reference(image, &reference.name);
         let path = resolved.path;
+        self.vm.has_relative_references |= reference.name.is_relative();
         self.referrers.entry(path.clone()).or_default().push(image.to_owned());
         let add = || {
             ensure!(resolved.place == Place::Volume, "it is not on this volume");

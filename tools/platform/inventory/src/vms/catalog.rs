@@ -6,12 +6,15 @@
 
 use super::description::Description;
 use crate::jobs::JobStore;
+use crate::vm_files::FileId;
 use anyhow::Result;
 use luna_client::images::Format;
-use serde::Deserialize;
+use luna_client::snapshots::names::dir_of;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// In the [`JobStore`].
 pub const POLICIES_FILE: &str = "policies.json";
@@ -24,15 +27,47 @@ struct Exclusions {
 }
 
 /// Its methods take absolute paths.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Catalog {
     root: PathBuf,
     /// By their sources.
     descriptions: BTreeMap<PathBuf, Description>,
     /// The source of the VM that owns each file or directory.
-    owners: HashMap<PathBuf, PathBuf>,
-    formats: HashMap<PathBuf, Format>,
+    owners: BTreeMap<PathBuf, PathBuf>,
+    formats: BTreeMap<PathBuf, Format>,
     excluded: BTreeSet<PathBuf>,
+    /// Only an excerpt has these.
+    limits: Option<Limits>,
+}
+
+/// The paths about which an excerpt knows all that its catalog does.
+#[derive(Debug, Serialize, Deserialize)]
+struct Limits {
+    paths: BTreeSet<PathBuf>,
+    /// These stand for the entries in them.
+    directories: BTreeSet<PathBuf>,
+    #[serde(skip)]
+    were_exceeded: AtomicBool,
+}
+
+/// Changes whenever [`Catalog::read`] may give another result. Both files are only ever replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatalogVersion([FileId; 2]);
+
+impl CatalogVersion {
+    /// `None` if the volume has no catalog or no policies.
+    pub fn of(store: &JobStore) -> Option<Self> {
+        let id_of = |name| FileId::of(&store.path(name)).ok();
+        Some(Self([id_of(CATALOG_FILE)?, id_of(POLICIES_FILE)?]))
+    }
+}
+
+impl Limits {
+    fn select<T: Clone>(&self, all: &BTreeMap<PathBuf, T>) -> BTreeMap<PathBuf, T> {
+        let named = self.paths.iter().filter_map(|path| all.get_key_value(path));
+        let below = self.directories.iter().flat_map(|top| all.range(top.clone()..).take_while(move |(path, _)| path.starts_with(top)));
+        named.chain(below).map(|(path, value)| (path.clone(), value.clone())).collect()
+    }
 }
 
 impl Catalog {
@@ -80,8 +115,8 @@ impl Catalog {
         self.owners = self.assign_owners();
     }
 
-    fn assign_owners(&self) -> HashMap<PathBuf, PathBuf> {
-        let mut owners = HashMap::new();
+    fn assign_owners(&self) -> BTreeMap<PathBuf, PathBuf> {
+        let mut owners = BTreeMap::new();
         let mut user_counts = HashMap::<&Path, usize>::new();
         // The owner of a shared disk must be one that has jobs.
         let mut candidates = Vec::from_iter(&self.descriptions);
@@ -113,7 +148,46 @@ impl Catalog {
         owners
     }
 
-    pub(super) fn root(&self) -> &Path {
+    /// What [`Inventory::vm`](super::Inventory::vm) is expected to ask about one guest. Its size does not depend on the number of guests.
+    /// `None` if the VM has no description that applies.
+    pub fn excerpt(&self, source: &Path) -> Option<Self> {
+        let guest = self.descriptions.get(source).filter(|guest| !guest.is_vacated)?;
+        let files = guest.paths().cloned().chain(guest.saved_files()).chain(guest.firewall()).map(|path| self.absolute(&path));
+        let paths = BTreeSet::from_iter(files.flat_map(|path| [dir_of(&path).to_owned(), path]));
+        let directories = BTreeSet::from_iter(guest.directories.iter().chain([&guest.source]).map(|path| self.absolute(path)));
+        let limits = Limits { paths, directories, were_exceeded: AtomicBool::new(false) };
+        let mut descriptions = BTreeMap::from([(source.to_owned(), guest.clone())]);
+        for medium in guest.media.iter().filter_map(|medium| medium.file.as_deref()) {
+            // Two users show that a medium is shared.
+            let users = self.descriptions.iter().filter(|(_, user)| user.has_medium(medium)).take(2);
+            descriptions.extend(users.map(|(source, user)| (source.clone(), user.clone())));
+        }
+        Some(Self {
+            root: self.root.clone(),
+            descriptions,
+            owners: limits.select(&self.owners),
+            formats: limits.select(&self.formats),
+            excluded: self.excluded.clone(),
+            limits: Some(limits),
+        })
+    }
+
+    fn note_question(&self, path: &Path) {
+        if let Some(limits) = &self.limits
+            && !limits.paths.contains(path)
+            && !limits.directories.contains(dir_of(path))
+        {
+            limits.were_exceeded.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether all its answers so far were those of the whole catalog. Only those of an excerpt can differ.
+    pub fn has_sufficed(&self) -> bool {
+        self.limits.as_ref().is_none_or(|limits| !limits.were_exceeded.load(Ordering::Relaxed))
+    }
+
+    /// The mount point.
+    pub fn root(&self) -> &Path {
         &self.root
     }
 
@@ -128,11 +202,13 @@ impl Catalog {
 
     /// The source of the VM whose description claims this very file or directory.
     pub fn owner_of(&self, path: &Path) -> Option<&Path> {
+        self.note_question(path);
         self.owners.get(path).map(PathBuf::as_path)
     }
 
     /// The format of a file that is part of a described disk.
     pub(super) fn format_of(&self, path: &Path) -> Option<Format> {
+        self.note_question(path);
         self.formats.get(path).copied()
     }
 

@@ -116,7 +116,7 @@ impl Description {
         is_valid.then_some(description)
     }
 
-    fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+    pub(super) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
         let disks = self.disks.iter().flat_map(|disk| &disk.path).chain(self.layers().map(|layer| &layer.path));
         let committed = self.disks.iter().flat_map(|disk| &disk.committed);
         let media = self.media.iter().flat_map(|medium| medium.path.iter().chain(&medium.file));

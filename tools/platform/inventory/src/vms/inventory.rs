@@ -10,7 +10,8 @@ use crate::vm_files::{Role, VmFiles};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::images::{Listing, Policy};
-use luna_client::snapshots::names::{dir_of, image_of};
+use luna_client::snapshots::hidden;
+use luna_client::snapshots::names::{dir_of, image_of, name_of};
 use luna_client::{concurrent, mounts};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -23,6 +24,7 @@ pub type Vms = BTreeMap<PathBuf, Result<VmFiles>>;
 
 struct Directory {
     listing: Listing,
+    is_on_volume: bool,
     has_restore_mark: bool,
 }
 
@@ -49,7 +51,8 @@ impl Inventory {
         Self::with(stored.and_then(Result::ok).unwrap_or_else(|| Catalog::empty(&mount.dir)))
     }
 
-    pub(super) fn with(catalog: Catalog) -> Result<Self> {
+    /// That of the volume of a catalog.
+    pub fn with(catalog: Catalog) -> Result<Self> {
         Ok(Self { resolver: Resolver::new(catalog.root())?, catalog, probe: Probe::DAEMON, directories: Mutex::default() })
     }
 
@@ -71,7 +74,7 @@ impl Inventory {
         };
         let mut names = listing.files.iter().filter_map(|entry| entry.path.file_name());
         let has_restore_mark = names.any(|name| name.as_encoded_bytes().starts_with(RESTORE_MARK.as_bytes()));
-        let directory = Arc::new(Directory { listing, has_restore_mark });
+        let directory = Arc::new(Directory { listing, is_on_volume, has_restore_mark });
         self.directories.lock().insert(path.to_owned(), Arc::clone(&directory));
         Ok(directory)
     }
@@ -206,8 +209,13 @@ impl Inventory {
         Ok(inodes)
     }
 
-    /// The files `IMAGE@NAME` beside an image, which need not exist. They need not be snapshots.
+    /// The files `IMAGE@NAME` of an image, which need not exist. They need not be snapshots.
     pub fn named_after(&self, image: &Path) -> Vec<PathBuf> {
+        [self.named_beside(image), hidden_snapshots(image)].concat()
+    }
+
+    /// [`Self::named_after`], without the hidden snapshots.
+    pub fn named_beside(&self, image: &Path) -> Vec<PathBuf> {
         let Ok(directory) = self.directory(dir_of(image)) else { return Vec::new() };
         let prefix = [image.as_os_str().as_encoded_bytes(), b"@"].concat();
         // A listing is sorted by name.
@@ -239,13 +247,17 @@ impl Inventory {
     /// The files `IMAGE@NAME` that the searches have passed and whose image is gone, by that image. They need not be snapshots.
     pub fn named_after_absent_images(&self) -> BTreeMap<PathBuf, Vec<PathBuf>> {
         let mut found = BTreeMap::<PathBuf, Vec<PathBuf>>::new();
-        for directory in self.directories.lock().values().filter(|directory| !is_replica_directory(&directory.listing)) {
+        for (parent, directory) in self.directories.lock().iter().filter(|(_, directory)| !is_replica_directory(&directory.listing)) {
             let paths = || directory.listing.files.iter().map(|entry| &entry.path);
             let present: HashSet<_> = paths().map(|path| path.as_os_str()).collect();
             for path in paths() {
                 if let Some(image) = image_of(path).filter(|image| !present.contains(image.as_os_str())) {
-                    found.entry(image.to_owned()).or_default().push(path.clone());
+                    found.entry(image).or_default().push(path.clone());
                 }
+            }
+            let images = if directory.is_on_volume { hidden::images_in(parent).unwrap_or_default() } else { Vec::new() };
+            for image in images.into_iter().filter(|image| !present.contains(image.as_os_str())) {
+                found.entry(image.clone()).or_default().extend(hidden_snapshots(&image));
             }
         }
         found
@@ -276,6 +288,10 @@ impl Inventory {
         }
         found
     }
+}
+
+fn hidden_snapshots(image: &Path) -> Vec<PathBuf> {
+    hidden::files_of(image).unwrap_or_default().into_iter().filter(|file| name_of(file, image).is_some()).collect()
 }
 
 fn is_replica_directory(listing: &Listing) -> bool {

@@ -20,7 +20,7 @@ pub mod selection;
 #[cfg(test)]
 mod tests;
 
-pub use catalog::{Catalog, POLICIES_FILE};
+pub use catalog::{Catalog, CatalogVersion, POLICIES_FILE};
 pub use description::Description;
 pub use inventory::{Inventory, Vms};
 pub use owner::GuestNumber;

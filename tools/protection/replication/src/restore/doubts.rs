@@ -111,7 +111,7 @@ pub(super) enum Choice {
 fn staleness(store: &Store, state: &SetState, point: &Point, choice: Choice) -> Option<String> {
     if let Some(successor) = &state.successor {
         return Some(format!(
-            "the other site took over {}, and none of its recovery points has arrived here, so this would restore stale data; run 'luna replica handover' \
+            "the other site took over {}, and none of its recovery points has arrived here, so this would restore stale data; run 'luna replica handover DIR' \
             there first, unless that site is lost",
             describe(successor)
         ));
@@ -119,11 +119,11 @@ fn staleness(store: &Store, state: &SetState, point: &Point, choice: Choice) -> 
     if state.role(&store.volume) != Role::Primary {
         None
     } else if point.manifest.primary.is_same(&state.primary) {
-        Some("this recovery point was taken at this site, so it has none of the other site's changes; to fail back, run 'luna replica handover' there first".into())
+        Some("this recovery point was taken at this site, so it has none of the other site's changes; to fail back, run 'luna replica handover DIR' there first".into())
     } else if state.confirmed_ms.is_some() && choice == Choice::Newest {
         // The sender has deleted its own recovery points for lack of space.
         Some(
-            "this site has sent newer data than this recovery point holds; to fail back, run 'luna replica failover' at the other site"
+            "this site has sent newer data than this recovery point holds; to fail back, run 'luna replica failover DIR' at the other site"
                 .into(),
         )
     } else {

@@ -178,7 +178,7 @@ impl<'a> Restore<'a> {
         if !options.is_test() && !recovery.plan.steps.is_empty() {
             end_restore(store)?;
         }
-        let advice = if options.is_test() { "delete them, and try again" } else { "remove the cause, and run 'luna vm register'" };
+        let advice = if options.is_test() { "delete them, and try again" } else { "remove the cause, and run 'luna vm register DIR VM'" };
         finished.map_err(|error| anyhow!("the files are restored, but {}; {advice}", one_line(&error)))
     }
 }
