@@ -122,6 +122,7 @@ if [[ $what = kubernetes || $what = test* ]]; then
     want pip3 python3-pip
 fi
 [ "$what" != kubernetes ] || want faketime faketime
+[ "$what" != bench ] || want restic restic
 [ "$what" != book ] || want python3 python3
 # The programs that the tests of fstests call. Without one of them, its tests would not run.
 if [ "$what" = fstests ]; then

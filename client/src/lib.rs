@@ -6,7 +6,7 @@
 //! | the daemon of a mount | [`daemon`], [`absence`], [`attach`], [`lun_check`], [`looking`], [`refusal`] |
 //! | files on a volume | [`images`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`rights`], [`temporary`], [`replacement`], [`file_flags`], [`file_locks`] |
 //! | volumes without a mount | [`luns`], [`events`] |
-//! | long operations | [`progress`], [`signals`], [`limited`], [`concurrent`], [`background_scan`] |
+//! | long operations | [`progress`], [`signals`], [`limited`], [`concurrent`], [`compression`], [`background_scan`] |
 //! | text | [`size`], [`duration`], [`local_time`], [`address`], [`switch`], [`escape`], [`paste`], [`failure`], [`manual`], [`settings`] |
 //!
 //! Invariant: nothing here parses a command line or prints. Notices reach the user through [`progress`].
@@ -16,6 +16,7 @@ pub mod absence;
 pub mod address;
 pub mod attach;
 pub mod background_scan;
+pub mod compression;
 pub mod concurrent;
 pub mod daemon;
 pub mod duration;

@@ -105,6 +105,13 @@ pub enum MakeAction<'a> {
     },
     /// Turns the empty file into a clone of the source.
     Clone(&'a str),
+    /// Turns the empty file into a clone of an ancestor of the source, which has several children and may have no name. Only root may do this.
+    CloneAncestor {
+        /// The token of the source.
+        token: &'a str,
+        /// How many origins lie between the two, including the ancestor.
+        generations: u32,
+    },
     /// Replaces the content of the image by that of a snapshot.
     Rollback(&'a str),
     /// Fails as the rollback would, but changes nothing.
@@ -127,6 +134,7 @@ impl<'a> MakeRequest<'a> {
                 MakeAction::GroupSnapshot { token, group: group.parse().ok()?, count: Some(count.parse().ok()?) }
             }
             ["clone", token] => MakeAction::Clone(token),
+            ["clone-ancestor", token, generations] => MakeAction::CloneAncestor { token, generations: generations.parse().ok()? },
             ["rollback", token] => MakeAction::Rollback(token),
             ["check-rollback", token] => MakeAction::CheckRollback(token),
             ["split", block] => MakeAction::Split(block.parse().ok()?),
@@ -144,6 +152,7 @@ impl fmt::Display for MakeRequest<'_> {
             MakeAction::GroupSnapshot { token, group, count: None } => write!(f, "announce {token} {group}"),
             MakeAction::GroupSnapshot { token, group, count: Some(count) } => write!(f, "snapshot {token} {group} {count}"),
             MakeAction::Clone(token) => write!(f, "clone {token}"),
+            MakeAction::CloneAncestor { token, generations } => write!(f, "clone-ancestor {token} {generations}"),
             MakeAction::Rollback(token) => write!(f, "rollback {token}"),
             MakeAction::CheckRollback(token) => write!(f, "check-rollback {token}"),
             MakeAction::Split(block) => write!(f, "split {block}"),

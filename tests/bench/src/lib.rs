@@ -11,6 +11,7 @@
 //! This is not a test: a missed bar is printed, and the exit status is 0 unless the bare LUN or ext4 failed.
 
 pub mod age;
+pub mod backups;
 pub mod bare_fuse;
 pub mod busy;
 pub mod calls;

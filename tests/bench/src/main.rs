@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 use luna_bench::report::Limits;
 use luna_bench::site::Kind;
-use luna_bench::{age, bare_fuse, busy, check, ha, jobs, large, luns, raw, replication, run, takeover, versions, waits};
+use luna_bench::{age, backups, bare_fuse, busy, check, ha, jobs, large, luns, raw, replication, run, takeover, versions, waits};
 use luna_lun::LunSpec;
 use luna_serve::{Listen, ServeOptions};
 
@@ -61,6 +61,8 @@ enum Command {
     Large(large::Plan),
     /// Counts the round trips of restores, imports, containers, first writes and commits (needs root, qemu-img and losetup)
     Jobs(jobs::Plan),
+    /// Measures the space and the time of backups beside restic (needs root, restic, faketime and qemu-img)
+    Backups(backups::Plan),
     /// Counts how long a busy guest waits while an administrator or a service works on another host (needs root and qemu-img)
     Waits(waits::Plan),
     /// Measures incremental backups and replication to a second volume; takes over an hour by default (needs root)
@@ -267,6 +269,7 @@ fn command(command: Command) -> anyhow::Result<()> {
             luns::run(&luns::Plan { kinds, rounds, time: Duration::from_secs(2), luna, medium })
         }
         Command::Large(plan) => large::run(&plan),
+        Command::Backups(plan) => backups::run(&plan),
         Command::Jobs(plan) => jobs::run(&plan),
         Command::Waits(plan) => waits::run(&plan),
         Command::History { lun, gib, snapshot, image } => {

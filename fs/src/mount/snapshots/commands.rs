@@ -66,6 +66,9 @@ impl Snapshots<'_> {
                 let from = source(token)?;
                 self.clone_file(from, self.fs.file(ino)?, |tx| copy_acl(tx, from.ino, ino, caller))?
             }
+            // An ancestor has data that the source has lost since, and that its readers may never have been meant to see.
+            MakeAction::CloneAncestor { .. } if caller != 0 => return Err(FsError::Access),
+            MakeAction::CloneAncestor { token, generations } => self.clone_ancestor(source(token)?, generations, self.fs.file(ino)?)?,
             MakeAction::Rollback(token) => {
                 let image = self.fs.file(ino)?;
                 let snapshot = source(token)?;
@@ -165,6 +168,24 @@ impl Snapshots<'_> {
     pub fn clone_image(&self, from: Ino, target: Ino) -> Result<(), FsError> {
         let seq = self.clone_file(self.fs.file(from)?, self.fs.file(target)?, |_| Ok(()))?;
         self.fs.make_durable(seq)
+    }
+
+    /// Clones the version that lies `generations` origins above `descendant`.
+    fn clone_ancestor(&self, descendant: File, generations: u32, new: File) -> Result<Sequence, FsError> {
+        const NO_FORK: FsError = FsError::Invalid("no ancestor with several children");
+        let mut ancestor = descendant;
+        for _ in 0..generations {
+            let origin_of = |tx: &mut Tx<'_>| {
+                require_same(tx, &[ancestor])?;
+                match inode::get(tx, ancestor.ino)?.origin {
+                    0 => Err(NO_FORK.into()),
+                    origin => Ok(File::new(origin, inode::get(tx, origin)?.generation)),
+                }
+            };
+            ancestor = self.fs.run_reading([ancestor.ino], origin_of)?;
+        }
+        // A deleted version with a single child is about to be handed over to it. The count includes the new clone.
+        self.clone_file(ancestor, new, |tx| if inode::get(tx, ancestor.ino)?.children > 2 { Ok(()) } else { Err(NO_FORK.into()) })
     }
 
     /// Clones `source` into `new`, and runs `then` in the same transaction.

@@ -133,11 +133,12 @@ impl<'a> Counter<'a> {
         }
         if question == "shape" {
             let version = self.fields_of(ino)?;
-            let Inode { origin, children, successor, own_from, .. } = version;
+            let Inode { origin, children, successor, own_from, generation, size, mtime_ns, blocks, .. } = version;
             let is_deleted = version.nlink == 0;
             let overhead = 1 + u64::from(version.xattr_block != 0);
             let links = format!(r#""inode":{ino},"origin":{origin},"children":{children},"successor":{successor}"#);
-            return Ok(format!(r#"{{{links},"own_from":{own_from},"is_deleted":{is_deleted},"overhead_blocks":{overhead}}}"#));
+            let content = format!(r#""generation":{generation},"size":{size},"mtime_ns":{mtime_ns},"blocks":{blocks}"#);
+            return Ok(format!(r#"{{{links},{content},"own_from":{own_from},"is_deleted":{is_deleted},"overhead_blocks":{overhead}}}"#));
         }
         let version = self.version(ino)?;
         let dropped = self.count_dropped(ino, &version, question.parse().map_err(|_| INVALID_NAME)?)?;

@@ -28,6 +28,7 @@ mod restores;
 mod reused_paths;
 mod service;
 mod shared_repository;
+mod space;
 mod successors;
 mod surroundings;
 mod whole_plans;

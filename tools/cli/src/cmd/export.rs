@@ -9,6 +9,7 @@ use luna_client::paste;
 use luna_client::size::human;
 use luna_client::snapshots::changes::is_unchanged;
 use luna_client::snapshots::names::{locate, name_of, possible_images, snapshot_path};
+use luna_export::{Compression, Relation};
 use luna_export::{ExportOptions, Exported, Increment, SECTOR_BYTES, export};
 use luna_guests::Superseded;
 use std::fs::File;
@@ -41,7 +42,7 @@ pub struct ExportArgs {
     /// The export of BASE, which becomes the backing file
     #[arg(long, value_name = "EARLIER", requires = "since")]
     pub backing: Option<PathBuf>,
-    /// Compress the data
+    /// Compress the data with zstd
     #[arg(long)]
     pub compress: bool,
     /// Accept an image even if its VM writes to an overlay on it, whose data the copy then lacks
@@ -62,8 +63,12 @@ pub fn run(args: &ExportArgs) -> Result<()> {
         require_current_disk(snapshot)?;
     }
     let since = args.since.as_deref().map(locate);
-    let increment = since.as_deref().zip(args.backing.as_deref()).map(|(since, backing)| Increment { since, backing });
-    report(args, &export(ExportOptions { snapshot, file: &args.file, increment, compresses: args.compress })?);
+    let increment =
+        since.as_deref().zip(args.backing.as_deref()).map(|(since, backing)| Increment { since, backing, relation: Relation::Export });
+    report(
+        args,
+        &export(ExportOptions { snapshot, file: &args.file, increment, compression: args.compress.then_some(Compression::Zstd) })?,
+    );
     Ok(())
 }
 

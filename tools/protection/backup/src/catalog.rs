@@ -3,6 +3,7 @@
 use super::inventory::{Inventory, Predecessor, Presence};
 use super::manifest::Manifest;
 use super::owners::Names;
+use super::pending_marks;
 use super::repository::Repository;
 use super::set::{BackupSet, Placement};
 use anyhow::Result;
@@ -28,6 +29,7 @@ pub struct Catalog {
     pub repository: Repository,
     pub(crate) sets: Vec<BackupSet>,
     volumes: BTreeMap<String, Volume>,
+    pub(crate) pending_marks: pending_marks::Finder,
 }
 
 impl Catalog {
@@ -45,7 +47,7 @@ impl Catalog {
                 Err(error) => progress::warn(format!("{}; all VMs of that volume count as current", one_line(&error))),
             }
         }
-        Ok(Self { repository, sets, volumes })
+        Ok(Self { repository, sets, volumes, pending_marks: pending_marks::Finder::default() })
     }
 
     /// Adds what a volume knows about its predecessor, which reaches the repository only with its first backups.

@@ -1,13 +1,13 @@
-//! When a VM gets its next full backup. No I/O, and no clock.
+//! When a VM gets its next full or differential backup. No I/O, and no clock.
 
-use super::manifest::DAY_MS;
+use super::manifest::{DAY_MS, SavedFile};
 use super::set::BackupSet;
 use luna_inventory::jobs::short_hash;
 
 /// After a longer outage, the days of many VMs have passed. They wait for their next ones.
 const MAX_GAP_DAYS: i64 = 2;
 
-/// How many backups a chain has.
+/// How many backups a cycle has: a full or differential one, and the incremental ones that follow it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChainLength {
     /// With 1, each backup is a full one or fails.
@@ -21,10 +21,10 @@ impl ChainLength {
         !matches!(self, Self::Exactly(..=1) | Self::Staggered(..=1))
     }
 
-    /// All files of a VM start their chains together, so that old backups can be deleted as a whole.
+    /// All files of a VM start their cycles together, so that old backups can be deleted as a whole.
     pub(crate) fn is_reached(self, set: &BackupSet, now_ms: i64) -> bool {
         let Some(newest) = set.backups.last() else { return false };
-        let length = newest.files.iter().map(|file| file.chain.len()).max().unwrap_or(0);
+        let length = newest.files.iter().map(SavedFile::cycle_length).max().unwrap_or(0);
         match self {
             Self::Staggered(cycle @ 2..) => {
                 is_due(cycle, &set.source, length, newest.time_ms.div_euclid(DAY_MS), now_ms.div_euclid(DAY_MS))

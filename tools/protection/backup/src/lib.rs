@@ -9,6 +9,7 @@
 
 pub mod catalog;
 pub mod chain_length;
+mod exporting;
 mod history;
 pub mod holds;
 mod identity;
@@ -32,5 +33,6 @@ pub mod settings;
 mod share_files;
 mod snapshots;
 pub mod sources;
+mod templates;
 pub mod verify;
 pub mod view;

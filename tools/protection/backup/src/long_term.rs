@@ -103,16 +103,18 @@ impl Period {
     }
 }
 
-/// Whether a later backup has added over twice as much to one of the disks as the full backup has of it.
+/// Whether a later backup has added over twice as much to one of the disks as the full or differential backup has of it.
 fn outgrows(increment: &Manifest, full: &Manifest) -> bool {
     let added_bytes = |disk: &SavedFile| disk.chain.last().map_or(0, |export| export.bytes);
-    let full_bytes = |path: &str| full.disks().find(|disk| disk.path == path).map_or(0, added_bytes);
+    let stored_bytes = |disk: &SavedFile| disk.chain.iter().fold(0, |sum, export| export.bytes.saturating_add(sum));
+    let full_bytes = |path: &str| full.disks().find(|disk| disk.path == path).map_or(0, stored_bytes);
     increment.disks().any(|disk| added_bytes(disk) / 2 > full_bytes(&disk.path))
 }
 
 /// Which backup stands for a period. An incremental one is the last resort, because it keeps its chain too.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rule {
+    /// The last full or differential one.
     LastFull,
     /// The rule of release 0.5.0.
     FirstFull,
@@ -128,7 +130,7 @@ impl Rule {
         // A VM that is created late in a period may have no other full backup in it than that of its blank disk.
         let is_outgrown = |full: &Manifest| {
             let later = period.iter().skip_while(|other| other.name != full.name);
-            let mut increments = later.filter(|later| !later.is_full());
+            let mut increments = later.filter(|later| !later.begins_cycle());
             increments.any(|increment| outgrows(increment, full))
         };
         let newest_ms = all.last().map_or(0, |newest| newest.time_ms);
@@ -139,7 +141,7 @@ impl Rule {
         let mut ranked = period.clone();
         ranked.reverse();
         ranked.sort_by_cached_key(|backup| {
-            let stands_alone = backup.is_full() && !is_outgrown(backup);
+            let stands_alone = backup.begins_cycle() && !is_outgrown(backup);
             let is_doubtful = is_recent(backup) || is_backdated(backup);
             (!backup.missing.is_empty(), !stands_alone, is_doubtful)
         });

@@ -86,8 +86,55 @@ pub struct SavedFile {
     /// Its QoS limit, its flags and its extended attributes.
     #[serde(default)]
     pub settings: FileSettings,
-    /// The full export first. The last one is the file to restore.
+    /// Its template, if it has one, and then the full export. The last one is the file to restore.
     pub chain: Vec<Export>,
+    /// When all its data was last read, to be exported or to be compared with its backup. Releases before 0.8.0 do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_ms: Option<i64>,
+}
+
+impl SavedFile {
+    /// The exports up to the full one, on which a differential export builds.
+    pub(crate) fn base(&self) -> &[Export] {
+        let has_template = self.chain.len() > 1 && self.chain[0].template_key().is_some();
+        &self.chain[..self.chain.len().min(1 + usize::from(has_template))]
+    }
+
+    /// When all its data was last read. An earlier release has done that for each full export.
+    pub(crate) fn last_read_ms(&self) -> i64 {
+        self.read_ms.or_else(|| time_of(&self.base().last()?.file)).unwrap_or_default()
+    }
+
+    /// The number of backups from the last full or differential export on. A differential one skips the backups after the full one.
+    pub(crate) fn cycle_length(&self) -> usize {
+        let own = &self.chain[self.base().len().saturating_sub(1)..];
+        let sequence = |index: usize| sequence_of(&own.get(index)?.file);
+        let has_differential = sequence(0).zip(sequence(1)).is_some_and(|(full, next)| next > full.saturating_add(1));
+        own.len() - usize::from(has_differential)
+    }
+}
+
+/// Follows the index of the file in the name of an export that clones share.
+const TEMPLATE_TAG: &str = "-template";
+
+/// The name of the template with this key, for the file `index` of a backup.
+pub(crate) fn template_name(backup: &str, index: usize, key: &str) -> String {
+    format!("{backup}.{index}{TEMPLATE_TAG}.{key}.qcow2")
+}
+
+/// The key in a name that [`template_name`] has made.
+pub(crate) fn template_key_in(name: &str) -> Option<&str> {
+    match name.split('.').collect::<Vec<_>>()[..] {
+        [_, index, key, "qcow2"] if index.ends_with(TEMPLATE_TAG) => Some(key),
+        _ => None,
+    }
+}
+
+impl Export {
+    /// What identifies its content, if it is a template.
+    pub(crate) fn template_key(&self) -> Option<&str> {
+        template_key_in(&self.file)
+    }
 }
 
 /// What a definition said about its guest. It ties the backups that 0.6.0 has made to their owners.
@@ -203,7 +250,12 @@ impl Manifest {
 
     /// Whether it needs no earlier backup.
     pub fn is_full(&self) -> bool {
-        self.files.iter().all(|file| file.chain.len() == 1)
+        self.files.iter().all(|file| file.chain.len() == file.base().len())
+    }
+
+    /// Whether it needs no earlier backup but a full one. That makes it a full or a differential backup.
+    pub fn begins_cycle(&self) -> bool {
+        self.files.iter().all(|file| file.cycle_length() == 1)
     }
 }
 
@@ -216,4 +268,11 @@ pub(crate) fn sequence_of(name: &str) -> Option<u64> {
 /// The time with which the name of a backup ends.
 pub(crate) fn time_in_name(time_ms: i64) -> String {
     jiff::Timestamp::from_millisecond(time_ms).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ").to_string()
+}
+
+/// The time in the name of a backup, or of one of its files.
+pub(crate) fn time_of(name: &str) -> Option<i64> {
+    let (_, text) = name.split('.').next()?.split_once('-')?;
+    let time = jiff::civil::DateTime::strptime("%Y%m%dT%H%M%SZ", text).ok()?;
+    Some(jiff::tz::Offset::UTC.to_timestamp(time).ok()?.as_millisecond())
 }

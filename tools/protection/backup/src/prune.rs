@@ -10,7 +10,6 @@ use super::inventory::Presence;
 use super::long_term::{Counts, Period, union};
 use super::manifest::{DAY_MS, Manifest, SavedFile, sequence_of};
 use super::owners::Names;
-use super::pending_marks;
 use super::retention::{Retention, with_bases};
 use super::set::{self, BackupSet, DAMAGED_SUFFIX, MANIFEST_SUFFIX, Specified};
 use anyhow::{Context, Result, bail, ensure};
@@ -26,6 +25,7 @@ use luna_inventory::vms::selection::shown_source;
 use serde::Serialize;
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// The settings of `luna backup prune`.
@@ -85,7 +85,7 @@ pub fn prune(catalog: &Catalog, selected: &BackupSet, options: &PruneOptions) ->
     let mut set = BackupSet::read(&selected.directory)?;
     // A set that was unreadable when it was selected may turn out to belong to another volume.
     ensure!(set.volume() == selected.volume(), "{} has changed while it was being read; try again", escaped(&set.directory));
-    match set.backups.last().map_or(Ok(Vec::new()), pending_marks::find) {
+    match set.backups.last().map_or(Ok(Vec::new()), |newest| catalog.pending_marks.find(newest)) {
         Ok(exports) => set.damaged.extend(exports),
         Err(error) if daemon::may_be_serving(&error) => return Err(error.context("cannot look on the volume for known damage")),
         Err(error) => progress::warn(format!("cannot look on the volume for known damage: {}", one_line(&error))),
@@ -270,7 +270,8 @@ fn delete_all_but(set: &BackupSet, kept: &BTreeSet<&str>, is_dry_run: bool) -> R
 
 fn delete(set: &BackupSet, name: &str, is_dry_run: bool) -> Result<u64> {
     let path = set.directory.join(name);
-    let bytes = path.symlink_metadata().map_or(0, |metadata| metadata.len());
+    // Other sets may still have a template.
+    let bytes = path.symlink_metadata().ok().filter(|metadata| metadata.nlink() <= 1).map_or(0, |metadata| metadata.len());
     if !is_dry_run {
         held_locks::require_all()?;
         std::fs::remove_file(&path).with_context(|| format!("cannot delete {}", escaped(&path)))?;

@@ -83,6 +83,7 @@ mod tests {
                 rights: Rights::of_root(0o600),
                 settings: Default::default(),
                 chain,
+                read_ms: None,
             };
             Manifest {
                 name: index.to_string(),

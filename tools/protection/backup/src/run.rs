@@ -1,18 +1,18 @@
 //! Makes one backup of a VM.
 //!
-//! Invariants:
-//! - A chain continues only from the very snapshot that its last file holds. The export checks that, so names prove nothing.
-//! - A failed run leaves no file in the repository, and keeps the base of the next incremental backup.
+//! Invariant: a failed run leaves no file in the repository, and keeps the base of the next incremental backup.
 
 use super::chain_length::ChainLength;
+use super::exporting::{FileExport, Level, Outcome, require_room_for_full};
 use super::long_term::{self, Counts};
-use super::manifest::{DAY_MS, Export, FORMAT, GuestFacts, Manifest, SavedFile, sequence_of, time_in_name};
+use super::manifest::{DAY_MS, FORMAT, GuestFacts, Manifest, SavedFile, sequence_of, time_in_name};
 use super::prune::{self, Fate, Periods, Pruned};
-use super::repository::{Repository, label};
+use super::repository::Repository;
 use super::retention::Retention;
 use super::set::{self, BackupSet, MANIFEST_SUFFIX};
-use super::settings::{FileSettings, QuotaLimits};
+use super::settings::QuotaLimits;
 use super::snapshots;
+use super::templates::Target;
 use super::{history, pending_marks};
 use anyhow::{Context, Error, Result, ensure};
 use jiff::Timestamp;
@@ -21,13 +21,15 @@ use luna_client::failure::one_line;
 use luna_client::held_locks;
 use luna_client::local_time::now_ms;
 use luna_client::replacement::sync_directory;
-use luna_client::rights::{PRIVATE_MODE, Rights};
+use luna_client::rights::Rights;
 use luna_client::snapshots::attribute::volume_of;
-use luna_client::{paste, progress};
-use luna_export::{ExportOptions, Increment, TargetFull};
+use luna_client::snapshots::new_file::remove_left;
+use luna_client::{daemon, paste, progress};
+use luna_control::release::Upgrade;
+use luna_export::{Compression, TargetFull};
 use luna_guests::owners::{Kind, Sighting, identify_vm};
 use luna_inventory::jobs::{Coverage, Disk, Filling, Job, JobKind, JobStore, Record};
-use luna_inventory::vm_files::{Role, VmFile, VmFiles};
+use luna_inventory::vm_files::{Role, VmFiles};
 use luna_inventory::vms::{GuestNumber, Inventory};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -39,8 +41,19 @@ use std::path::{Path, PathBuf};
 pub const DEFAULT_KEEP_DAYS: u32 = 28;
 /// Backups are daily.
 pub const DEFAULT_INTERVAL_SECONDS: u64 = 86_400;
-/// A full backup follows after this many files in a chain.
-pub const DEFAULT_CHAIN_FILES: usize = 7;
+/// A full or differential backup follows after this many backups.
+pub const DEFAULT_CYCLE_LENGTH: usize = 7;
+/// An earlier release cannot restore what is compressed with zstd.
+const FIRST_RELEASE_WITH_ZSTD: &str = "0.8.0";
+
+/// With what kind of backup a cycle begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Renewal {
+    /// With a differential one, as long as that saves space.
+    Differential,
+    /// With a full one, because the administrator has chosen its interval.
+    Full,
+}
 
 /// The backup of one VM to one repository.
 #[derive(Clone, Debug)]
@@ -55,8 +68,10 @@ pub struct Backup<'a> {
     pub keep_days: Option<u32>,
     /// Likewise.
     pub keep_periods: Counts,
-    /// When the backup is a full one.
+    /// When a new cycle begins.
     pub chain: ChainLength,
+    /// How it begins.
+    pub renewal: Renewal,
     /// Whether new exports are compressed.
     pub compresses: bool,
     /// Named images are accepted even if an overlay has superseded them.
@@ -197,6 +212,7 @@ impl Backup<'_> {
         let name = manifest.name.clone();
         let working_directory = self.working_directory();
         delete_interrupted(set, &working_directory);
+        remove_left([working_directory.as_path()].into_iter());
         snapshots::delete(&working_directory, |backup| set.backups.last().is_none_or(|newest| newest.name != backup))?;
         let saved = snapshots::take(&working_directory, &name, &self.paths).and_then(|vm| {
             let manifest = self.with_owner(set, record, &vm, manifest)?;
@@ -271,13 +287,15 @@ impl Backup<'_> {
     }
 
     /// On a full share, old backups keep expiring, and an incremental backup takes the place of a full one.
-    fn save_or_make_room(&self, set: &BackupSet, vm: &VmFiles, manifest: Manifest) -> Result<Finished> {
+    fn save_or_make_room(&self, set: &mut BackupSet, vm: &VmFiles, manifest: Manifest) -> Result<Finished> {
         let full_days_file = format!("{}/full-days", self.job().key());
-        let is_full = |result: &Result<Manifest>| result.as_ref().is_err_and(is_share_full);
+        let is_full = |result: &Result<Finished>| result.as_ref().is_err_and(is_share_full);
         let mut saved = self.save(set, vm, &manifest, self.chain);
         let mut pruned = Pruned::default();
         let mut warnings = Vec::new();
         if is_full(&saved) {
+            // The attempt may have found damage.
+            set.damaged = self.read_set(&set.directory)?.damaged;
             // Each day on which a backup would have been made counts, but a single reading of the clock adds at most one.
             let mut full_days: BTreeSet<i64> = self.store.read(&full_days_file)?.unwrap_or_default();
             full_days.insert(manifest.time_ms.div_euclid(DAY_MS));
@@ -300,13 +318,14 @@ impl Backup<'_> {
             paste::path(&self.repository.path),
             manifest.volume
         );
-        let manifest = saved?;
+        let mut finished = saved?;
         // It exists only after the share was full.
         let _ = fs::remove_file(self.store.path(&full_days_file));
-        Ok(Finished { manifest, pruned, warnings })
+        finished.warnings.append(&mut warnings);
+        Ok(Finished { pruned, ..finished })
     }
 
-    fn save(&self, set: &BackupSet, vm: &VmFiles, empty: &Manifest, chain: ChainLength) -> Result<Manifest> {
+    fn save(&self, set: &BackupSet, vm: &VmFiles, empty: &Manifest, chain: ChainLength) -> Result<Finished> {
         let mut manifest = empty.clone();
         for defect in &vm.defects {
             manifest.missing.push(defect.to_string());
@@ -323,58 +342,51 @@ impl Backup<'_> {
             manifest.directories.extend(Rights::of_entry(directory).ok().map(|rights| (self.store.relative(directory), rights)));
             manifest.quotas.extend(QuotaLimits::of(directory).map(|limits| (self.store.relative(directory), limits)));
         }
-        let continues_chain = set.owner() == empty.owner && !chain.is_reached(set, empty.time_ms);
-        let previous = if continues_chain { set.backups.last() } else { None };
-        if previous.is_none() && chain.allows_increments() && lacks_room_for_new_chain(set) {
-            return Err(io::Error::from(ErrorKind::StorageFull).into());
+        let previous = set.backups.last().filter(|_| set.owner() == empty.owner);
+        let level = match self.renewal {
+            _ if !chain.allows_increments() => Level::Standalone,
+            _ if previous.is_none() => Level::Full,
+            _ if !chain.is_reached(set, empty.time_ms) => Level::Incremental,
+            Renewal::Differential => Level::Differential,
+            Renewal::Full => Level::Full,
+        };
+        if level == Level::Full {
+            require_room_for_full(&set.directory, set.backups.last().into_iter().flat_map(|newest| &newest.files))?;
         }
+        let compression = self.compression()?;
+        let working_directory = self.working_directory();
+        let mut warnings = Vec::new();
         let exported = vm.files.iter().enumerate().try_for_each(|(index, file)| {
-            manifest.files.push(self.export(set, previous, &empty.name, index, file)?);
+            let target = Target { set, backup: &empty.name, index, compression };
+            let export =
+                FileExport { store: self.store, working_directory: &working_directory, target, previous, file, time_ms: empty.time_ms };
+            let Outcome { saved, warning } = export.run(level)?;
+            manifest.files.push(saved);
+            warnings.extend(warning);
             Ok(())
         });
+        manifest.notes.extend(warnings.iter().cloned());
         if let Err(error) = exported.and_then(|()| set.write(&manifest)) {
             // The new holder of a lost lock may use the same names, if the share has no locks.
             held_locks::require_all()?;
             // What cannot be deleted now is pruned after the next backup.
             let _ = fs::remove_file(set.directory.join(format!("{}{MANIFEST_SUFFIX}", manifest.name)));
-            manifest.files.iter().for_each(|file| _ = fs::remove_file(set.top_of(file)));
+            for name in set::names_in(&set.directory).unwrap_or_default().iter().filter(|name| name.starts_with(&manifest.name)) {
+                let _ = fs::remove_file(set.directory.join(name));
+            }
             return Err(error);
         }
-        Ok(manifest)
+        Ok(Finished { manifest, pruned: Pruned::default(), warnings })
     }
 
-    fn export(&self, set: &BackupSet, previous: Option<&Manifest>, backup: &str, index: usize, file: &VmFile) -> Result<SavedFile> {
-        let path = self.store.relative(&file.path);
-        ensure!(self.store.absolute(&path) == file.path, "the path of {} is not UTF-8; rename it", escaped(&file.path));
-        let snapshot = snapshots::path_of(&self.working_directory(), backup, index);
-        let base = previous.and_then(|previous| {
-            let find = |matches: &dyn Fn(&SavedFile) -> bool| previous.files.iter().position(matches);
-            let index = find(&|saved| saved.id == file.id).or_else(|| find(&|saved| saved.path == path))?;
-            let saved = &previous.files[index];
-            let base =
-                Base { saved, since: snapshots::path_of(&self.working_directory(), &previous.name, index), backing: set.top_of(saved) };
-            set.check_file(saved).inspect_err(|error| progress::warn(format!("{}; starting a new chain", one_line(error)))).ok()?;
-            luna_export::can_continue(&snapshot, base.increment()).then_some(base)
-        });
-        let name = format!("{backup}.{index}.{}.qcow2", label(path.rsplit('/').next().unwrap_or_default()));
-        let exported = luna_export::export(ExportOptions {
-            snapshot: &snapshot,
-            file: &set.directory.join(&name),
-            increment: base.as_ref().map(Base::increment),
-            compresses: self.compresses,
-        })?;
-        let mut chain = base.map_or_default(|base| base.saved.chain.clone());
-        chain.push(Export { file: name, bytes: exported.file_bytes, checksum: Some(exported.checksum) });
-        Ok(SavedFile {
-            path,
-            id: file.id,
-            role: file.role,
-            size: exported.size,
-            // It may have been deleted since its snapshot.
-            rights: Rights::of(&file.path).unwrap_or_else(|_| Rights::of_root(PRIVATE_MODE)),
-            settings: FileSettings::of(&file.path),
-            chain,
-        })
+    fn compression(&self) -> Result<Option<Compression>> {
+        if !self.compresses {
+            return Ok(None);
+        }
+        Ok(Some(match Upgrade::of(&*daemon::status(&self.store.root)?, FIRST_RELEASE_WITH_ZSTD) {
+            Upgrade::Complete => Compression::Zstd,
+            Upgrade::Incomplete | Upgrade::Unknown => Compression::Deflate,
+        }))
     }
 }
 
@@ -400,14 +412,6 @@ fn mark_premature(set: &BackupSet, complete: &Manifest, record: &Record, filling
     Ok(())
 }
 
-/// Judges by the size of the last full backup. Filling the share to find out would make the backups of other VMs fail too.
-fn lacks_room_for_new_chain(set: &BackupSet) -> bool {
-    let full_exports = set.backups.last().into_iter().flat_map(|newest| &newest.files).filter_map(|file| file.chain.first());
-    let needed_bytes = full_exports.fold(0, |sum, export| export.bytes.saturating_add(sum));
-    rustix::fs::statvfs(&set.directory)
-        .is_ok_and(|space| space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < needed_bytes)
-}
-
 /// Deletes the exports of a run that was killed: it has left its snapshots, but no manifest.
 fn delete_interrupted(set: &BackupSet, working_directory: &Path) {
     let is_interrupted = |backup: &str| {
@@ -418,18 +422,5 @@ fn delete_interrupted(set: &BackupSet, working_directory: &Path) {
     for name in later.filter(|name| name.split('.').next().is_some_and(is_interrupted)) {
         // What stays is pruned after the next backup.
         let _ = fs::remove_file(set.directory.join(name));
-    }
-}
-
-/// The previous backup of a file.
-struct Base<'a> {
-    saved: &'a SavedFile,
-    since: PathBuf,
-    backing: PathBuf,
-}
-
-impl Base<'_> {
-    fn increment(&self) -> Increment<'_> {
-        Increment { since: &self.since, backing: &self.backing }
     }
 }

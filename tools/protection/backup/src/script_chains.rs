@@ -44,6 +44,7 @@ fn describe(directory: &Path, top: &Path) -> Result<SavedFile> {
     }
     let path = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(SavedFile {
+        read_ms: None,
         path,
         id: FileId::default(),
         role: Role::Disk,

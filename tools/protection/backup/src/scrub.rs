@@ -7,7 +7,7 @@
 use super::manifest::{DAY_MS, Export};
 use super::repository::Repository;
 use super::set::BackupSet;
-use super::verify::{self, Verified};
+use super::verify::{self, IntactTemplates, Verified};
 use anyhow::Result;
 use luna_client::failure::one_line;
 use luna_client::local_time::now_ms;
@@ -75,6 +75,7 @@ pub fn run(store: &JobStore, repository: &Repository, budget: Duration) -> Resul
     repository.require_own(store)?;
     let mut account = Account::today(store, repository, budget);
     let sets = repository.sets_of(&volume_of(&store.root)?, |_| true)?;
+    let mut templates = IntactTemplates::default();
     for (set, export) in in_order(&sets, account.day) {
         if account.spent >= budget {
             break;
@@ -86,7 +87,7 @@ pub fn run(store: &JobStore, repository: &Repository, budget: Duration) -> Resul
         }
         store.write(&key, &account)?;
         let begun = Instant::now();
-        match verify::verify_export(set, export, &Progress::begin("verifying", export.bytes)) {
+        match templates.verify(set, export, &Progress::begin("verifying", export.bytes)) {
             // A soft mount may have timed out.
             Err(error) if failed_day.is_none() && error.is::<std::io::Error>() => {
                 progress::warn(format!("{}; trying again tomorrow", one_line(&error)))

@@ -5,15 +5,17 @@
 use super::manifest::{Export, Manifest};
 use super::pending_marks;
 use super::set::{BackupSet, DAMAGED_SUFFIX, Placement};
-use super::{qemu_img, share_files};
+use super::{qemu_img, share_files, templates};
 use anyhow::{Context, Result, anyhow, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::local_time::now_ms;
 use luna_client::progress::{self, Progress};
+use luna_client::snapshots::names::dir_of;
 use luna_inventory::jobs::Record;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
+use std::os::unix::fs::MetadataExt;
 
 const VERIFIED_FILE: &str = ".verified";
 
@@ -40,8 +42,56 @@ impl Verified {
     }
 }
 
-/// Sets or removes the mark of an export, and notes the time.
+/// Whether two names lead to the same file. A share may invent its inode numbers, so that two names of one file seem to differ.
+fn is_same_file(one: &Metadata, other: &Metadata) -> bool {
+    (one.dev(), one.ino(), one.len()) == (other.dev(), other.ino(), other.len())
+}
+
+/// Marks the other names of a damaged template, and has their VMs backed up again. In a mirror, each set may have a copy of its own.
+fn spread_damage(set: &BackupSet, damaged: &Export) {
+    let path = set.directory.join(&damaged.file);
+    let (Some(key), Ok(own)) = (damaged.template_key(), path.metadata()) else { return };
+    for link in templates::links_to(key, set).filter(|link| *link != path) {
+        let Ok(other) = BackupSet::read(dir_of(&link)).map(|other| BackupSet { placement: set.placement, ..other }) else { continue };
+        let mut exports = other.backups.iter().flat_map(Manifest::exports);
+        let Some(export) = exports.find(|export| link.ends_with(&export.file) && !other.damaged.contains(&export.file)) else { continue };
+        let is_damaged = link.metadata().is_ok_and(|found| is_same_file(&found, &own))
+            || own.nlink() > 1 && verify_export(&other, export, &Progress::begin("verifying", export.bytes)).is_err();
+        if is_damaged {
+            note_in_set(&other, export, false);
+            if let Some(newest) = other.backups.last().filter(|newest| newest.exports().any(|needed| needed == export)) {
+                // If the job is running, its next check finds the mark.
+                let _ = record_damage(&other, newest, &anyhow!("{} is damaged", escaped(&link)));
+            }
+        }
+    }
+}
+
+/// Sets or removes the mark of an export, and notes the time. Damage to a template concerns all sets that share it.
 pub(crate) fn note_result(set: &BackupSet, export: &Export, is_intact: bool) {
+    note_in_set(set, export, is_intact);
+    if !is_intact {
+        spread_damage(set, export);
+    }
+}
+
+/// The templates that have been found intact in one pass over several sets. Each is read once, however many sets share it.
+#[derive(Default)]
+pub struct IntactTemplates(Vec<(Metadata, Option<String>)>);
+
+impl IntactTemplates {
+    pub(crate) fn verify(&mut self, set: &BackupSet, export: &Export, progress: &Progress) -> Result<()> {
+        let file = export.template_key().and_then(|_| set.directory.join(&export.file).metadata().ok());
+        let Some(file) = file.filter(|file| file.nlink() > 1) else { return verify_export(set, export, progress) };
+        if !self.0.iter().any(|(known, checksum)| is_same_file(known, &file) && *checksum == export.checksum) {
+            verify_export(set, export, progress)?;
+            self.0.push((file, export.checksum.clone()));
+        }
+        Ok(())
+    }
+}
+
+fn note_in_set(set: &BackupSet, export: &Export, is_intact: bool) {
     if set.is_from_script {
         return;
     }
@@ -66,12 +116,12 @@ pub(crate) fn note_result(set: &BackupSet, export: &Export, is_intact: bool) {
 }
 
 /// Returns a result for each of these backups. An export that several of them need is read once.
-pub fn verify(set: &BackupSet, backups: &[Manifest]) -> Result<Vec<Result<()>>> {
+pub fn verify(set: &BackupSet, backups: &[Manifest], templates: &mut IntactTemplates) -> Result<Vec<Result<()>>> {
     let exports: BTreeSet<&Export> = backups.iter().flat_map(Manifest::exports).collect();
     let progress = Progress::begin("verifying", exports.iter().fold(0, |sum, export| export.bytes.saturating_add(sum)));
     let mut damage = BTreeMap::new();
     for export in exports {
-        let result = verify_export(set, export, &progress);
+        let result = templates.verify(set, export, &progress);
         note_result(set, export, result.is_ok());
         damage.extend(result.err().map(|error| (export, one_line(&error))));
     }

@@ -86,7 +86,7 @@ pub fn plan(choice: &Choice, mount_point: &Path, options: ViewOptions) -> Result
     let mut set = choice.set.clone();
     // Damage is recorded on the volume if the share was read-only. That volume may be lost by now.
     if set.placement != Placement::Copy {
-        set.damaged.extend(pending_marks::find(&choice.backup).unwrap_or_default());
+        set.damaged.extend(pending_marks::Finder::default().find(&choice.backup).unwrap_or_default());
     }
     if let Err(damage) = set.check(&choice.backup) {
         let damage = one_line(&damage);

@@ -32,6 +32,11 @@ fn describe(path: &Path) -> Result<Description> {
     Ok(description)
 }
 
+/// The snapshot that an export holds.
+pub(super) fn snapshot_of(export: &Path) -> Result<Identity> {
+    Ok(describe(export)?.snapshot)
+}
+
 /// QEMU joins the backing names of a chain without resolving `..`, so its path to the oldest file grows with each directory in them. This leaves
 /// room within `PATH_MAX` for the path of the newest file.
 const MAX_DIRECTORY_BYTES: usize = 2048;
@@ -123,6 +128,7 @@ mod tests {
         let snapshot = Identity { volume: 1, inode: 2, generation: 3, size: 0, mtime_ns: 4 };
         let layout = Layout {
             geometry: Geometry::plain(12),
+            compression: None,
             l1_offset: 0,
             l1_entries: 0,
             refcount_table_offset: 0,

@@ -1,32 +1,58 @@
-//! Collects the blocks of one cluster, and compresses it the way QEMU expects by default.
+//! Compresses the clusters of an export in the ways that QEMU reads.
 
-use flate2::{Compress, Compression, FlushCompress, Status};
-use std::io::Result;
+use anyhow::{Result, ensure};
+use flate2::{Compress, Decompress, FlushCompress, FlushDecompress, Status};
+use luna_client::compression;
+use std::cell::RefCell;
 
 /// QEMU inflates raw deflate streams with a window of 4 KiB.
-const WINDOW_BITS: u8 = 12;
+const DEFLATE_WINDOW_BITS: u8 = 12;
 /// The fastest level that still builds Huffman codes for the data.
-const LEVEL: u32 = 2;
+const DEFLATE_LEVEL: u32 = 2;
 
-pub(super) struct ClusterCompressor {
-    /// The offset in the image of the cluster that is being collected.
-    pub offset: Option<u64>,
-    pub plain: Vec<u8>,
-    packed: Vec<u8>,
-    deflate: Compress,
+thread_local! {
+    static DEFLATE: RefCell<Compress> = {
+        compression::yield_to_guests();
+        RefCell::new(Compress::new_with_window_bits(flate2::Compression::new(DEFLATE_LEVEL), false, DEFLATE_WINDOW_BITS))
+    };
 }
 
-impl ClusterCompressor {
-    pub(super) fn new(cluster_bytes: usize) -> Self {
-        let deflate = Compress::new_with_window_bits(Compression::new(LEVEL), false, WINDOW_BITS);
-        Self { offset: None, plain: vec![0; cluster_bytes], packed: Vec::with_capacity(2 * cluster_bytes), deflate }
+/// The `compression_type` of a qcow2 file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    /// The only one that Luna 0.7.0 can restore.
+    Deflate,
+    /// It needs QEMU 5.1.
+    Zstd,
+}
+
+impl Compression {
+    /// `None` if the cluster is better stored as it is. Only a worker thread should call this, because it loses its priority.
+    pub(super) fn compress(self, cluster: &[u8]) -> Result<Option<Vec<u8>>> {
+        match self {
+            Self::Zstd => Ok(compression::compress(cluster)?),
+            Self::Deflate => DEFLATE.with_borrow_mut(|deflate| {
+                deflate.reset();
+                let mut packed = Vec::with_capacity(2 * cluster.len());
+                let status = deflate.compress_vec(cluster, &mut packed, FlushCompress::Finish)?;
+                Ok((status == Status::StreamEnd && compression::is_worthwhile(&packed, cluster)).then_some(packed))
+            }),
+        }
     }
 
-    /// `None` if compression does not make the cluster smaller.
-    pub(super) fn compress(&mut self) -> Result<Option<&[u8]>> {
-        self.deflate.reset();
-        self.packed.clear();
-        let status = self.deflate.compress_vec(&self.plain, &mut self.packed, FlushCompress::Finish)?;
-        Ok((status == Status::StreamEnd && self.packed.len() < self.plain.len()).then_some(&self.packed))
+    /// `packed` may continue after the end of the cluster.
+    pub(super) fn decompress(self, packed: &[u8], cluster_bytes: usize) -> Result<Vec<u8>> {
+        let cluster = match self {
+            Self::Zstd => compression::decompress(packed, cluster_bytes)?,
+            Self::Deflate => {
+                let mut cluster = vec![0; cluster_bytes];
+                let mut stream = Decompress::new(false);
+                stream.decompress(packed, &mut cluster, FlushDecompress::Finish)?;
+                cluster.truncate(stream.total_out() as usize);
+                cluster
+            }
+        };
+        ensure!(cluster.len() == cluster_bytes, "a compressed cluster is too short");
+        Ok(cluster)
     }
 }

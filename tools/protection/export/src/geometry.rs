@@ -5,8 +5,9 @@
 //!
 //! Invariants:
 //! - The result is within QEMU's limits for the L1 table and the refcount table.
-//! - An incremental export can describe each block of 4 KiB by itself, so it never has to read a block that has not changed.
+//! - An incremental export without compression can describe each block of 4 KiB by itself, so it never has to read a block that has not changed.
 
+use super::clusters::covering;
 use luna_client::snapshots::changes::Range;
 
 /// `QCOW_MAX_L1_SIZE` of QEMU.
@@ -23,7 +24,8 @@ pub(super) const MAX_IMAGE_BYTES: u64 = 2 << 50;
 /// A preferred geometry may make the file larger by this much, plus a sixteenth.
 const TOLERANCE_BYTES: u64 = 1 << 20;
 
-/// In order of preference. QEMU's default of 64 KiB is the fastest to restore.
+/// In order of preference. QEMU's default of 64 KiB is the fastest to restore. Subclusters cannot be compressed, so these serve all
+/// compressed exports too.
 pub(super) const FULL: [Geometry; 3] = [Geometry::plain(16), Geometry::plain(12), Geometry::plain(14)];
 /// In order of preference. Subclusters need QEMU 5.2.
 pub(super) const INCREMENTAL: [Geometry; 3] = [Geometry::plain(12), Geometry::with_subclusters(14), Geometry::with_subclusters(17)];
@@ -61,6 +63,15 @@ impl Geometry {
     /// Whether an export of an image with this size can have this geometry.
     pub(super) fn is_possible_for(self, image_bytes: u64) -> bool {
         (FULL.contains(&self) || INCREMENTAL.contains(&self)) && self.l1_entries(image_bytes) * POINTER_BYTES <= MAX_L1_BYTES
+    }
+
+    /// What zstd leaves of the files of an operating system, in percent. It finds fewer repetitions in a small cluster.
+    fn compressed_percent(self) -> u64 {
+        match self.cluster_bits {
+            ..=12 => 42,
+            13..=14 => 36,
+            _ => 32,
+        }
     }
 
     /// The width of the offset in the L2 entry of a compressed cluster.
@@ -124,24 +135,36 @@ impl Candidate {
     }
 }
 
+/// What kind of export a [`Survey`] is for.
+#[derive(Clone, Copy)]
+pub(super) struct Kind {
+    pub has_backing: bool,
+    pub is_compressed: bool,
+}
+
 /// Collects the ranges of an export, in constant memory.
 pub(super) struct Survey {
+    kind: Kind,
+    image_bytes: u64,
     candidates: [Candidate; 3],
     pub data_bytes: u64,
 }
 
 impl Survey {
-    pub(super) fn new(is_incremental: bool) -> Self {
-        let geometries = if is_incremental { INCREMENTAL } else { FULL };
+    pub(super) fn new(kind: Kind, image_bytes: u64) -> Self {
+        let geometries = if kind.has_backing && !kind.is_compressed { INCREMENTAL } else { FULL };
         let candidate = |geometry| Candidate { geometry, data_clusters: Touched::default(), l2_tables: Touched::default() };
-        Self { candidates: geometries.map(candidate), data_bytes: 0 }
+        Self { kind, image_bytes, candidates: geometries.map(candidate), data_bytes: 0 }
     }
 
     pub(super) fn add(&mut self, range: Range) {
         for candidate in &mut self.candidates {
             candidate.l2_tables.add(range, candidate.geometry.l2_span_bytes());
-            if range.has_data {
-                candidate.data_clusters.add(range, candidate.geometry.cluster_bytes());
+            let cluster_bytes = candidate.geometry.cluster_bytes();
+            if range.has_data || self.kind.is_compressed {
+                for part in covering(range, cluster_bytes, self.image_bytes).filter(|part| part.has_data) {
+                    candidate.data_clusters.add(part, cluster_bytes);
+                }
             }
         }
         if range.has_data {
@@ -149,12 +172,33 @@ impl Survey {
         }
     }
 
-    /// The most preferred geometry whose file is nearly the smallest. `None` if the image is too large for all of them.
-    pub(super) fn choose(&self, image_bytes: u64) -> Option<Geometry> {
-        let smallest = self.candidates.iter().filter_map(|candidate| candidate.file_bytes(image_bytes)).min()?;
+    /// An estimate. `None` if QEMU could not open the file.
+    fn compressed_bytes(&self, candidate: &Candidate) -> Option<u64> {
+        let touched_bytes = candidate.data_clusters.count * candidate.geometry.cluster_bytes();
+        // Without a backing file, the rest of a cluster is a hole, which compresses to nothing.
+        let content_bytes = if self.kind.has_backing { touched_bytes } else { self.data_bytes };
+        Some(candidate.file_bytes(self.image_bytes)? - touched_bytes + content_bytes / 100 * candidate.geometry.compressed_percent())
+    }
+
+    /// The geometry with the smallest file, or without compression the most preferred one whose file is nearly the smallest. `None` if the
+    /// image is too large for all of them.
+    pub(super) fn choose(&self) -> Option<Geometry> {
+        if self.kind.is_compressed {
+            let estimates = self.candidates.iter().filter_map(|candidate| Some((self.compressed_bytes(candidate)?, candidate.geometry)));
+            return estimates.min_by_key(|(bytes, _)| *bytes).map(|(_, geometry)| geometry);
+        }
+        let smallest = self.candidates.iter().filter_map(|candidate| candidate.file_bytes(self.image_bytes)).min()?;
         let acceptable = smallest + smallest / 16 + TOLERANCE_BYTES;
-        let is_acceptable = |candidate: &&Candidate| candidate.file_bytes(image_bytes).is_some_and(|bytes| bytes <= acceptable);
+        let is_acceptable = |candidate: &&Candidate| candidate.file_bytes(self.image_bytes).is_some_and(|bytes| bytes <= acceptable);
         self.candidates.iter().find(is_acceptable).map(|candidate| candidate.geometry)
+    }
+
+    /// How much of the snapshot an export with this geometry reads.
+    pub(super) fn bytes_to_read(&self, geometry: Geometry) -> u64 {
+        match self.candidates.iter().find(|candidate| candidate.geometry == geometry) {
+            Some(candidate) if self.kind.is_compressed => candidate.data_clusters.count * geometry.cluster_bytes(),
+            _ => self.data_bytes,
+        }
     }
 }
 
@@ -166,9 +210,21 @@ mod tests {
 
     /// The choice for `count` evenly spread ranges of data.
     fn chosen(is_incremental: bool, image_bytes: u64, count: u64, length: u64) -> Option<Geometry> {
-        let mut survey = Survey::new(is_incremental);
+        chosen_for(Kind { has_backing: is_incremental, is_compressed: false }, image_bytes, count, length)
+    }
+
+    fn chosen_for(kind: Kind, image_bytes: u64, count: u64, length: u64) -> Option<Geometry> {
+        let mut survey = Survey::new(kind, image_bytes);
         (0..count).for_each(|n| survey.add(Range { offset: image_bytes / count * n, length, has_data: true }));
-        survey.choose(image_bytes)
+        survey.choose()
+    }
+
+    #[test]
+    fn compressed_changes_get_the_largest_clusters_that_they_fill() {
+        for (length, cluster_bits) in [(4 << 10, 12), (16 << 10, 14), (1 << 20, 16)] {
+            let geometry = chosen_for(Kind { has_backing: true, is_compressed: true }, 16 << 30, 8192, length);
+            assert_eq!(geometry, Some(Geometry::plain(cluster_bits)));
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! - The extension counts only while [`AUTOCLEAR_UNMODIFIED`] is set. The specification makes every program clear the autoclear bits that it
 //!   does not know before it writes to a file, whereas QEMU preserves unknown extensions.
 
+use super::compression::Compression;
 use super::geometry::{Geometry, REFCOUNT_ORDER};
 use std::{
     ffi::OsStr,
@@ -24,6 +25,9 @@ const MAGIC: [u8; 4] = *b"QFI\xfb";
 const VERSION: u32 = 3;
 /// The length of the fields that version 3 requires.
 const FIXED_BYTES: u32 = 104;
+/// The field `compression_type` follows those, padded to eight bytes.
+const COMPRESSION_TYPE_ZSTD: [u8; 8] = [1, 0, 0, 0, 0, 0, 0, 0];
+const INCOMPATIBLE_COMPRESSION_TYPE: u64 = 1 << 3;
 const INCOMPATIBLE_EXTENDED_L2: u64 = 1 << 4;
 /// QEMU assigns these bits from the other end.
 const AUTOCLEAR_UNMODIFIED: u64 = 1 << 63;
@@ -63,6 +67,7 @@ pub(super) struct Description {
 /// Where the writer has put the tables.
 pub(super) struct Layout {
     pub geometry: Geometry,
+    pub compression: Option<Compression>,
     pub l1_offset: u64,
     pub l1_entries: u32,
     pub refcount_table_offset: u64,
@@ -129,8 +134,14 @@ pub(super) fn encode(layout: &Layout, snapshot: &Identity, backing: Option<&Back
     push_extension(&mut extensions, EXTENSION_END, &[]);
 
     let name = backing.map_or(&[][..], |backing| backing.name.as_os_str().as_bytes());
-    let name_offset = if name.is_empty() { 0 } else { u64::from(FIXED_BYTES) + extensions.len() as u64 };
-    let incompatible = if layout.geometry.has_subclusters { INCOMPATIBLE_EXTENDED_L2 } else { 0 };
+    let mut incompatible = if layout.geometry.has_subclusters { INCOMPATIBLE_EXTENDED_L2 } else { 0 };
+    let mut optional_fields = &[][..];
+    if layout.compression == Some(Compression::Zstd) {
+        incompatible |= INCOMPATIBLE_COMPRESSION_TYPE;
+        optional_fields = &COMPRESSION_TYPE_ZSTD;
+    }
+    let header_length = FIXED_BYTES + optional_fields.len() as u32;
+    let name_offset = if name.is_empty() { 0 } else { u64::from(header_length) + extensions.len() as u64 };
     let mut out = MAGIC.to_vec();
     out.extend(VERSION.to_be_bytes());
     out.extend(name_offset.to_be_bytes());
@@ -147,7 +158,8 @@ pub(super) fn encode(layout: &Layout, snapshot: &Identity, backing: Option<&Back
     out.extend([0; 8]); // compatible_features
     out.extend(AUTOCLEAR_UNMODIFIED.to_be_bytes());
     out.extend(REFCOUNT_ORDER.to_be_bytes());
-    out.extend(FIXED_BYTES.to_be_bytes());
+    out.extend(header_length.to_be_bytes());
+    out.extend(optional_fields);
     out.extend(extensions);
     out.extend(name);
     out
@@ -230,6 +242,8 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Description, Defect> {
 /// What a reader needs to find the data.
 pub(super) struct Tables {
     pub geometry: Geometry,
+    /// Of its compressed clusters, if it has any.
+    pub compression: Compression,
     pub virtual_size: u64,
     pub l1_offset: u64,
 }
@@ -243,8 +257,10 @@ pub(super) fn parse_tables(bytes: &[u8]) -> Result<Tables, Defect> {
     fields.bytes(8)?; // crypt_method, l1_size
     let l1_offset = fields.u64()?;
     fields.bytes(24)?; // refcount_table_offset to snapshots_offset
-    let geometry = Geometry { cluster_bits, has_subclusters: fields.u64()? & INCOMPATIBLE_EXTENDED_L2 != 0 };
-    geometry.is_possible_for(virtual_size).then_some(Tables { geometry, virtual_size, l1_offset }).ok_or(Defect::Damaged)
+    let incompatible = fields.u64()?;
+    let geometry = Geometry { cluster_bits, has_subclusters: incompatible & INCOMPATIBLE_EXTENDED_L2 != 0 };
+    let compression = if incompatible & INCOMPATIBLE_COMPRESSION_TYPE == 0 { Compression::Deflate } else { Compression::Zstd };
+    geometry.is_possible_for(virtual_size).then_some(Tables { geometry, compression, virtual_size, l1_offset }).ok_or(Defect::Damaged)
 }
 
 #[cfg(test)]
@@ -267,6 +283,7 @@ mod tests {
     fn encoded(description: &Description) -> Vec<u8> {
         let layout = Layout {
             geometry: Geometry::plain(12),
+            compression: Some(Compression::Zstd),
             l1_offset: 4096,
             l1_entries: 1,
             refcount_table_offset: 8192,

@@ -1,25 +1,32 @@
-//! Writes a full or incremental backup of a snapshot, as a qcow2 file that `qemu-img` can restore without Luna.
+//! Writes a full, incremental or differential backup of a snapshot, as a qcow2 file that `qemu-img` can restore without Luna.
 //!
 //! The ranges are listed twice: once to choose the cluster size and to scale the progress bar, and once to copy them. Snapshots cannot change
 //! in between, and no list has to be kept in memory.
 #![forbid(unsafe_code)]
 
+mod base;
 mod chain;
 mod checksum;
+mod clusters;
+mod comparison;
 mod compression;
 mod geometry;
 mod header;
+mod ranges;
 mod reader;
 mod source;
 mod target;
 mod writer;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use base::Base;
+pub use base::{Increment, Relation};
 pub use chain::{Chain, ChainFile, read_chain};
 use checksum::Summing;
 pub use checksum::checksum_of;
-use geometry::{MAX_IMAGE_BYTES, Survey};
-use header::Backing;
+pub use comparison::first_difference;
+pub use compression::Compression;
+use geometry::{Kind, MAX_IMAGE_BYTES, Survey};
 pub use header::SECTOR_BYTES;
 use luna_client::escape::{escaped, lossy_optional_path, lossy_path};
 use luna_client::failure::one_line;
@@ -29,10 +36,10 @@ use luna_client::size::human;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::changes::Range;
 use luna_client::snapshots::chunks::{CHUNK_BYTES, Chunk, in_chunks, map_in_order};
-use luna_client::snapshots::content_filter::{BaseContent, changed_runs};
+use luna_client::snapshots::content_filter::changed_runs;
 use luna_client::snapshots::names::dir_of;
 pub use reader::Reader;
-use source::Snapshot;
+use source::{Ranges, Snapshot};
 use std::{
     io::BufWriter,
     path::{Path, PathBuf},
@@ -44,23 +51,6 @@ use writer::Writer;
 /// Otherwise a host with much memory could take so long for the last flush that the export seems to hang.
 const SYNC_INTERVAL_BYTES: u64 = 256 << 20;
 
-/// What an incremental export builds on.
-struct Base<'a> {
-    snapshot: Snapshot<'a>,
-    backing: Backing,
-    chain_files: usize,
-}
-
-impl<'a> Base<'a> {
-    fn open(since: &'a Path, backing: &Path, file: &Path) -> Result<Self> {
-        let snapshot = Snapshot::as_base(since)?;
-        let chain_files = chain::verify(backing, &snapshot.identity, since)
-            .map_err(|error| anyhow!("{}; choose another --since and --backing, or omit both for a full backup", one_line(&error)))?;
-        let backing = Backing { name: chain::backing_name(dir_of(file), backing)?, snapshot: snapshot.identity };
-        Ok(Self { snapshot, backing, chain_files })
-    }
-}
-
 /// What to export, and where to.
 #[derive(Clone, Copy, Debug)]
 pub struct ExportOptions<'a> {
@@ -70,17 +60,8 @@ pub struct ExportOptions<'a> {
     pub file: &'a Path,
     /// `None` for a full backup.
     pub increment: Option<Increment<'a>>,
-    /// Whether to compress the clusters with deflate.
-    pub compresses: bool,
-}
-
-/// The earlier backup that an incremental one continues.
-#[derive(Clone, Copy, Debug)]
-pub struct Increment<'a> {
-    /// An older snapshot of the same image.
-    pub since: &'a Path,
-    /// The export of that snapshot.
-    pub backing: &'a Path,
+    /// `None` stores the data as it is.
+    pub compression: Option<Compression>,
 }
 
 /// A backup that is complete and durable. The field names are the keys of `luna export --json`.
@@ -117,65 +98,93 @@ pub fn export(options: ExportOptions<'_>) -> Result<Exported> {
     let snapshot = Snapshot::to_export(options.snapshot)?;
     ensure!(options.file != Path::new("-"), "cannot export to standard output, because the header is written last; specify a file");
     target::require_unused(options.file)?;
-    let base = options.increment.map(|Increment { since, backing }| Base::open(since, backing, options.file)).transpose()?;
-    write(&snapshot, base.as_ref(), options.file, options.compresses)
+    let advise = |error| anyhow!("{}; choose another --since and --backing, or omit both for a full backup", one_line(&error));
+    let base = options.increment.map(|increment| Base::open(increment, options.file).map_err(advise)).transpose()?;
+    write(&snapshot, base.as_ref(), options.file, options.compression)
 }
 
 /// Whether an export of `snapshot` can build on this earlier one, in the same directory.
-pub fn can_continue(snapshot: &Path, Increment { since, backing }: Increment<'_>) -> bool {
+pub fn can_continue(snapshot: &Path, increment: Increment<'_>) -> bool {
     let check = || -> Result<()> {
-        let base = Base::open(since, backing, backing)?;
-        Snapshot::to_export(snapshot)?.ranges(Some(&base.snapshot))?.next().transpose().map(drop)
+        let base = Base::open(increment, increment.backing)?;
+        base.ranges(&Snapshot::to_export(snapshot)?)?.next().transpose().map(drop)
     };
     check().is_ok()
 }
 
-fn write(snapshot: &Snapshot<'_>, base: Option<&Base<'_>>, path: &Path, compresses: bool) -> Result<Exported> {
+/// How much data an export of `snapshot` would hold before compression, if it built on this earlier one in the same directory.
+pub fn changed_bytes(snapshot: &Path, increment: Increment<'_>) -> Result<u64> {
+    let base = Base::open(increment, increment.backing)?;
+    let snapshot = Snapshot::to_export(snapshot)?;
+    let ranges = base.ranges(&snapshot)?.inspect(|_| luna_client::progress::note_step());
+    ranges.map(|range| range.map(|range| if range.has_data { range.length } else { 0 })).sum()
+}
+
+/// What a worker has made of one range.
+enum Content {
+    Hole,
+    /// With the parts that differ from the backing file.
+    Plain(Chunk, Vec<std::ops::Range<usize>>),
+    Clusters(Chunk, Vec<clusters::Stored>),
+}
+
+fn write(snapshot: &Snapshot<'_>, base: Option<&Base<'_>>, path: &Path, compression: Option<Compression>) -> Result<Exported> {
     let shown = escaped(snapshot.path);
     let size = snapshot.identity.size;
     ensure!(size <= MAX_IMAGE_BYTES, "cannot export {shown}: it has {}, and the limit is {}", human(size), human(MAX_IMAGE_BYTES));
     let target = Target::create(path, snapshot.mode)?;
-    let ranges = || snapshot.ranges(base.map(|base| &base.snapshot));
+    let ranges = || base.map_or_else(|| snapshot.ranges(None), |base| base.ranges(snapshot));
     let progress = Progress::begin("examining", size);
-    let mut survey = Survey::new(base.is_some());
+    let mut survey = Survey::new(Kind { has_backing: base.is_some(), is_compressed: compression.is_some() }, size);
     for range in ranges()? {
         let range = range?;
         survey.add(range);
         progress.set_position(range.end());
     }
-    let geometry = survey.choose(size).with_context(|| format!("cannot export {shown}: it holds more data than a qcow2 file can"))?;
+    let geometry = survey.choose().with_context(|| format!("cannot export {shown}: it holds more data than a qcow2 file can"))?;
 
     drop(progress);
-    let progress = Progress::begin("exporting", survey.data_bytes);
+    let progress = Progress::begin("exporting", survey.bytes_to_read(geometry));
     let explain = |error| target::explain(error, path);
     let mut summing = Summing::new(target.file());
     let out = BufWriter::with_capacity(CHUNK_BYTES as usize, &mut summing);
     let mut writer = Writer::new(out, geometry, size, base.is_some()).map_err(explain)?;
-    if compresses {
-        writer.enable_compression();
-    }
     let mut totals = Exported::default();
-    let base_content = base.map(|base| BaseContent { file: &base.snapshot.file, size: base.snapshot.identity.size });
+    let base_content = base.and_then(Base::content);
+    let cluster_bytes = geometry.cluster_bytes();
     let read = |range: Range| {
-        let chunk = range.has_data.then(|| Chunk::read(&snapshot.file, range.offset, range.length)).transpose();
+        if !range.has_data {
+            return Ok((range, Content::Hole));
+        }
+        let chunk = Chunk::read(&snapshot.file, range.offset, range.length);
         let chunk = chunk.with_context(|| format!("cannot read {shown} at offset {}", range.offset))?;
-        let runs = chunk.as_ref().map_or_default(|chunk| changed_runs(chunk.bytes(), range.offset, base_content));
-        Ok((range, chunk, runs))
+        let runs = changed_runs(chunk.bytes(), range.offset, base_content);
+        let Some(compression) = compression else { return Ok((range, Content::Plain(chunk, runs))) };
+        let stored = clusters::pack(chunk.bytes(), &runs, cluster_bytes as usize, compression)?;
+        Ok((range, Content::Clusters(chunk, stored)))
     };
-    map_in_order(in_chunks(ranges()?), read, |(range, chunk, runs)| {
-        let Some(chunk) = chunk else {
+    let units: Ranges<'_> = if compression.is_some() { Box::new(clusters::aligned(ranges()?, cluster_bytes, size)) } else { ranges()? };
+    map_in_order(in_chunks(units), read, |(range, content)| {
+        if range.has_data {
+            if totals.read_bytes % SYNC_INTERVAL_BYTES + range.length >= SYNC_INTERVAL_BYTES {
+                target.file().sync_data().map_err(explain)?;
+            }
+            totals.read_bytes += range.length;
+            progress.advance(range.length);
+        } else {
             totals.discarded_bytes += range.length;
             luna_client::progress::note_step();
-            return writer.put_zeros(range.offset, range.length).map_err(explain);
-        };
-        if totals.read_bytes % SYNC_INTERVAL_BYTES + range.length >= SYNC_INTERVAL_BYTES {
-            target.file().sync_data().map_err(explain)?;
         }
-        totals.read_bytes += range.length;
-        progress.advance(range.length);
-        runs.into_iter().try_for_each(|run| writer.put_data(range.offset + run.start as u64, &chunk.bytes()[run])).map_err(explain)
+        let written = match content {
+            Content::Hole => writer.put_zeros(range.offset, range.length),
+            Content::Plain(chunk, runs) => {
+                runs.into_iter().try_for_each(|run| writer.put_data(range.offset + run.start as u64, &chunk.bytes()[run]))
+            }
+            Content::Clusters(chunk, stored) => writer.put_clusters(range.offset, chunk.bytes(), stored),
+        };
+        written.map_err(explain)
     })?;
-    let layout = writer.finish().map_err(explain)?;
+    let layout = writer.finish(compression).map_err(explain)?;
     let header = header::encode(&layout, &snapshot.identity, base.map(|base| &base.backing));
     let checksum = summing.finish(&header);
     target.publish(&header).map_err(explain)?;

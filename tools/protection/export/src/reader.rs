@@ -5,12 +5,15 @@
 //! - A damaged table causes an error or wrong data, as it would in QEMU, but no panic. Checksums are the business of the caller.
 
 use super::chain::read_chain;
+use super::compression::Compression;
 use super::geometry::{Geometry, POINTER_BYTES};
 use super::header::{self, HEADER_BYTES, SECTOR_BYTES, Tables};
+use super::source::Ranges;
 use super::writer::{FLAG_COMPRESSED, FLAG_COPIED, FLAG_ZERO, SUBCLUSTERS};
-use anyhow::{Context, Result, anyhow, ensure};
-use flate2::{Decompress, FlushDecompress};
+use anyhow::{Context, Result, anyhow};
 use luna_client::escape::escaped;
+use luna_client::snapshots::changes;
+use luna_format::BLOCK_U64;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -43,6 +46,9 @@ struct Layer {
     path: PathBuf,
     file: File,
     geometry: Geometry,
+    compression: Compression,
+    image_bytes: u64,
+    /// The same, rounded up to a sector.
     virtual_size: u64,
     l1: Vec<u64>,
 }
@@ -64,9 +70,11 @@ impl Layer {
         let file = File::open(path)?;
         let mut bytes = [0; HEADER_BYTES];
         file.read_exact_at(&mut bytes, 0)?;
-        let Tables { geometry, virtual_size, l1_offset } = header::parse_tables(&bytes).map_err(|defect| anyhow!("it {defect}"))?;
+        let Tables { geometry, compression, virtual_size, l1_offset } =
+            header::parse_tables(&bytes).map_err(|defect| anyhow!("it {defect}"))?;
         let l1 = read_table(&file, l1_offset, geometry.l1_entries(virtual_size) * POINTER_BYTES)?;
-        Ok(Self { path: path.to_owned(), file, geometry, virtual_size, l1 })
+        let image_bytes = header::parse(&bytes).map_err(|defect| anyhow!("it {defect}"))?.snapshot.size;
+        Ok(Self { path: path.to_owned(), file, geometry, compression, image_bytes, virtual_size, l1 })
     }
 
     fn locate(&self, entry: &[u64], cluster_start: u64, subcluster: u64) -> Location {
@@ -115,29 +123,46 @@ impl Layer {
         Ok(extents)
     }
 
+    /// The ranges of its first `image_bytes` whose locations `is_wanted` accepts, in whole blocks.
+    fn ranges(&self, image_bytes: u64, is_wanted: fn(Location) -> bool) -> Ranges<'_> {
+        let mut rest = 0..self.virtual_size.min(image_bytes);
+        let mut extents = Vec::new().into_iter();
+        let mut next = move || -> Result<Option<changes::Range>> {
+            loop {
+                if let Some(Extent { range, .. }) = extents.find(|extent: &Extent| is_wanted(extent.location)) {
+                    let length = range.end.next_multiple_of(BLOCK_U64).min(image_bytes) - range.start;
+                    return Ok(Some(changes::Range { offset: range.start, length, has_data: true }));
+                }
+                if rest.is_empty() {
+                    return Ok(None);
+                }
+                let found = self.first_extents(rest.clone()).with_context(|| format!("cannot read {}", escaped(&self.path)))?;
+                rest.start = found.last().map_or(rest.end, |last| last.range.end);
+                extents = found.into_iter();
+            }
+        };
+        Box::new(std::iter::from_fn(move || next().transpose()))
+    }
+
     fn read(&self, extent: &Extent, out: &mut [u8]) -> Result<()> {
         match extent.location {
             Location::Plain { shift } => self.file.read_exact_at(out, extent.range.start.wrapping_add(shift))?,
             Location::Compressed { descriptor } => {
                 let within = (extent.range.start % self.geometry.cluster_bytes()) as usize;
-                out.copy_from_slice(&self.inflate(descriptor)?[within..][..out.len()]);
+                out.copy_from_slice(&self.decompress(descriptor)?[within..][..out.len()]);
             }
             Location::Backing | Location::Zero => {}
         }
         Ok(())
     }
 
-    fn inflate(&self, descriptor: u64) -> Result<Vec<u8>> {
+    fn decompress(&self, descriptor: u64) -> Result<Vec<u8>> {
         let offset_bits = self.geometry.compressed_offset_bits();
         let offset = descriptor % (1 << offset_bits);
         let sectors = (descriptor >> offset_bits) + 1;
         let mut packed = vec![0; (sectors * SECTOR_BYTES - offset % SECTOR_BYTES) as usize];
         self.file.read_exact_at(&mut packed, offset)?;
-        let mut cluster = vec![0; self.geometry.cluster_bytes() as usize];
-        let mut stream = Decompress::new(false);
-        stream.decompress(&packed, &mut cluster, FlushDecompress::Finish)?;
-        ensure!(stream.total_out() == self.geometry.cluster_bytes(), "a compressed cluster is too short");
-        Ok(cluster)
+        self.compression.decompress(&packed, self.geometry.cluster_bytes() as usize)
     }
 }
 
@@ -166,6 +191,31 @@ impl Reader {
         Ok(Self { layers: read_chain(top)?.files.iter().map(|link| open(&link.path)).collect::<Result<_>>()? })
     }
 
+    /// Its files, the newest first.
+    pub(super) fn paths(&self) -> impl DoubleEndedIterator<Item = &Path> {
+        self.layers.iter().map(|layer| layer.path.as_path())
+    }
+
+    /// For each file, the size of its image.
+    pub(super) fn sizes(&self) -> impl DoubleEndedIterator<Item = u64> {
+        self.layers.iter().map(|layer| layer.image_bytes)
+    }
+
+    /// For each file, the ranges that it does not leave to its backing file.
+    pub(super) fn mapped_ranges(&self, image_bytes: u64) -> impl DoubleEndedIterator<Item = Ranges<'_>> {
+        self.layers.iter().map(move |layer| layer.ranges(image_bytes, |location| location != Location::Backing))
+    }
+
+    /// For each file, the ranges for which it stores data.
+    pub(super) fn stored_ranges(&self, image_bytes: u64) -> impl Iterator<Item = Ranges<'_>> {
+        self.layers.iter().map(move |layer| layer.ranges(image_bytes, |location| !matches!(location, Location::Backing | Location::Zero)))
+    }
+
+    /// How much data the newest file holds, before compression.
+    pub fn own_data_bytes(&self) -> Result<u64> {
+        self.stored_ranges(u64::MAX).take(1).flatten().map(|range| Ok(range?.length)).sum()
+    }
+
     /// The content of a range of the image.
     pub fn read(&self, range: Range<u64>) -> Result<Vec<u8>> {
         let index = |offset: u64| (offset - range.start) as usize;
@@ -188,31 +238,36 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clusters::pack;
     use crate::geometry::{FULL, INCREMENTAL};
     use crate::header::{Backing, Identity};
     use crate::writer::Writer;
+    use anyhow::ensure;
     use fastrand::Rng;
     use luna_client::temporary::Scratch;
 
     /// Resizes and changes the image, and exports the changes.
     fn export(rng: &mut Rng, image: &mut Vec<u8>, backing: Option<&Backing>, path: &Path) -> Result<Backing> {
         image.resize(rng.usize(1..700) * 4096, 0);
-        let geometry = if backing.is_some() { INCREMENTAL } else { FULL }[rng.usize(..3)];
+        let compression = [None, Some(Compression::Deflate), Some(Compression::Zstd)][rng.usize(..3)];
+        let geometry = if backing.is_some() && compression.is_none() { INCREMENTAL } else { FULL }[rng.usize(..3)];
         let snapshot = Identity { volume: 1, inode: rng.u64(..), generation: 1, size: image.len() as u64, mtime_ns: 1 };
         let file = File::create(path)?;
         let mut writer = Writer::new(&file, geometry, snapshot.size, backing.is_some())?;
-        if rng.bool() {
-            writer.enable_compression();
-        }
+        let mut changed = Vec::new();
         let mut offset = rng.usize(..40) * 4096;
         while let Some(run) = image.get_mut(offset..offset + rng.usize(1..20) * 4096) {
             run.fill(rng.u8(..2));
             let random_bytes = [0, 100, run.len()][rng.usize(..3)];
             rng.fill(&mut run[..random_bytes]);
-            writer.put_data(offset as u64, run)?;
+            changed.push(offset..offset + run.len());
             offset += run.len() + rng.usize(..60) * 4096;
         }
-        file.write_all_at(&header::encode(&writer.finish()?, &snapshot, backing), 0)?;
+        match compression {
+            None => changed.into_iter().try_for_each(|run| writer.put_data(run.start as u64, &image[run]))?,
+            Some(compression) => writer.put_clusters(0, image, pack(image, &changed, geometry.cluster_bytes() as usize, compression)?)?,
+        }
+        file.write_all_at(&header::encode(&writer.finish(compression)?, &snapshot, backing), 0)?;
         Ok(Backing { name: path.to_owned(), snapshot })
     }
 

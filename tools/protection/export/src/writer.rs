@@ -1,13 +1,14 @@
-//! Writes the body of a qcow2 file as one sequential stream: an empty first cluster for the header, the data clusters with each L2 table after
-//! those that it maps, the L1 table, the refcount blocks, and the refcount table.
+//! Writes the body of a qcow2 file as one sequential stream: an empty first cluster for the header, the data clusters, the L2 tables,
+//! the L1 table, the refcount blocks, and the refcount table. With the tables together, a reader needs few requests for them.
 //!
 //! Invariants:
-//! - Offsets arrive in ascending order, at block boundaries. So the memory in use is the L1 table and one L2 table.
+//! - Offsets arrive in ascending order, at block boundaries. L2 tables beyond [`MAX_PENDING_TABLE_BYTES`] are written early, in runs of that size.
 //! - Every cluster of the file is written and used: the file has no holes. Only clusters that hold compressed ones have a refcount above 1.
-//! - With a backing file, the geometry maps each block by itself. Without one, the rest of a larger cluster is filled with zeros.
+//! - With a backing file, the geometry maps each block by itself, or whole clusters arrive. Without one, the rest of a larger cluster is filled with zeros.
 
 use super::{
-    compression::ClusterCompressor,
+    clusters::Stored,
+    compression::Compression,
     geometry::{Geometry, REFCOUNT_BYTES},
     header::{Layout, SECTOR_BYTES},
 };
@@ -24,6 +25,9 @@ pub(super) const FLAG_ZERO: u64 = 1;
 /// The bitmap of an extended L2 entry has this many "allocated" bits, followed by as many "reads as zeros" bits.
 pub(super) const SUBCLUSTERS: u64 = 32;
 
+/// The tables for 512 GiB of data, or for 32 GiB of scattered blocks.
+const MAX_PENDING_TABLE_BYTES: u64 = 64 << 20;
+
 pub(super) struct Writer<W> {
     out: W,
     geometry: Geometry,
@@ -37,7 +41,8 @@ pub(super) struct Writer<W> {
     l2: Vec<u64>,
     /// The place of the current L2 table in the L1 table. `None` until it has an entry.
     l1_index: Option<usize>,
-    compressor: Option<ClusterCompressor>,
+    /// The complete L2 tables that have not been written yet, each with its place in the L1 table.
+    pending: Vec<(usize, Vec<u64>)>,
     /// For each cluster of the file, how many compressed clusters have bytes in it.
     compressed_uses: Vec<u16>,
 }
@@ -55,16 +60,37 @@ impl<W: Write> Writer<W> {
             l1,
             l2,
             l1_index: None,
-            compressor: None,
+            pending: Vec::new(),
             compressed_uses: Vec::new(),
         };
         writer.pad_to(geometry.cluster_bytes())?;
         Ok(writer)
     }
 
-    /// Compresses all data, unless the geometry has subclusters, which cannot be compressed one by one.
-    pub(super) fn enable_compression(&mut self) {
-        self.compressor = (!self.geometry.has_subclusters).then(|| ClusterCompressor::new(self.geometry.cluster_bytes() as usize));
+    /// Stores the whole clusters in `bytes`, as [`pack`](super::clusters::pack) has decided. The geometry has no subclusters.
+    pub(super) fn put_clusters(&mut self, offset: u64, bytes: &[u8], clusters: Vec<Stored>) -> Result<()> {
+        let cluster_bytes = self.geometry.cluster_bytes();
+        let offsets = (offset..).step_by(cluster_bytes as usize);
+        for ((stored, plain), offset) in clusters.into_iter().zip(bytes.chunks(cluster_bytes as usize)).zip(offsets) {
+            match stored {
+                Stored::Unchanged => {}
+                Stored::Zero => self.put_zeros(offset, plain.len() as u64)?,
+                Stored::Plain => {
+                    self.advance(offset, cluster_bytes)?;
+                    let entry = self.select_entry(offset)?;
+                    self.l2[entry] = self.begin_cluster()? | FLAG_COPIED;
+                    self.append(plain)?;
+                    // The last cluster of the image may be shorter.
+                    self.begin_cluster()?;
+                }
+                Stored::Compressed(packed) => {
+                    self.advance(offset, cluster_bytes)?;
+                    let entry = self.select_entry(offset)?;
+                    self.l2[entry] = self.append_compressed(&packed)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Stores whole blocks, or data up to the end of the image. Blocks of zeros take no space.
@@ -93,12 +119,6 @@ impl<W: Write> Writer<W> {
 
     fn put_block(&mut self, offset: u64, block: &[u8]) -> Result<()> {
         self.advance(offset, BLOCK_U64)?;
-        if let Some(compressor) = &mut self.compressor {
-            let within = offset % self.geometry.cluster_bytes();
-            compressor.offset = Some(offset - within);
-            compressor.plain[within as usize..][..block.len()].copy_from_slice(block);
-            return Ok(());
-        }
         let entry = self.select_entry(offset)?;
         if self.l2[entry] == 0 {
             self.l2[entry] = self.begin_cluster()? | FLAG_COPIED;
@@ -115,26 +135,8 @@ impl<W: Write> Writer<W> {
         if offset < self.mapped_until || !offset.is_multiple_of(BLOCK_U64) {
             return Err(Error::other(format!("the range at offset {offset} is misaligned or out of order; please report this bug")));
         }
-        self.store_collected_before(offset)?;
         self.mapped_until = (offset + length).next_multiple_of(BLOCK_U64);
         Ok(self.mapped_until)
-    }
-
-    /// Stores the cluster that the compressor has collected, if it ends at or before `end`.
-    fn store_collected_before(&mut self, end: u64) -> Result<()> {
-        let Some(mut compressor) = self.compressor.take() else { return Ok(()) };
-        if let Some(offset) = compressor.offset.take_if(|offset| *offset + self.geometry.cluster_bytes() <= end) {
-            let entry = self.select_entry(offset)?;
-            if let Some(packed) = compressor.compress()? {
-                self.l2[entry] = self.append_compressed(packed)?;
-            } else {
-                self.l2[entry] = self.begin_cluster()? | FLAG_COPIED;
-                self.append(&compressor.plain)?;
-            }
-            compressor.plain.fill(0);
-        }
-        self.compressor = Some(compressor);
-        Ok(())
     }
 
     /// Returns the L2 entry, which holds the offset and the number of further sectors.
@@ -154,7 +156,7 @@ impl<W: Write> Writer<W> {
         let span_bytes = self.geometry.l2_span_bytes();
         let l1_index = Some((offset / span_bytes) as usize);
         if self.l1_index != l1_index {
-            self.flush_l2()?;
+            self.complete_l2()?;
             self.l1_index = l1_index;
         }
         let cluster = offset % span_bytes / self.geometry.cluster_bytes();
@@ -167,19 +169,24 @@ impl<W: Write> Writer<W> {
         ((1 << (length / subcluster_bytes)) - 1) << (offset / subcluster_bytes % SUBCLUSTERS)
     }
 
-    fn flush_l2(&mut self) -> Result<()> {
+    fn complete_l2(&mut self) -> Result<()> {
         let Some(l1_index) = self.l1_index.take() else { return Ok(()) };
-        let mut l2 = std::mem::take(&mut self.l2);
-        self.l1[l1_index] = self.append_table(&l2)? | FLAG_COPIED;
-        l2.fill(0);
-        self.l2 = l2;
+        let empty = vec![0; self.l2.len()];
+        self.pending.push((l1_index, std::mem::replace(&mut self.l2, empty)));
+        if self.pending.len() as u64 * self.geometry.cluster_bytes() >= MAX_PENDING_TABLE_BYTES { self.write_pending() } else { Ok(()) }
+    }
+
+    fn write_pending(&mut self) -> Result<()> {
+        for (l1_index, l2) in std::mem::take(&mut self.pending) {
+            self.l1[l1_index] = self.append_table(&l2)? | FLAG_COPIED;
+        }
         Ok(())
     }
 
-    /// Writes the remaining tables, and flushes the output.
-    pub(super) fn finish(mut self) -> Result<Layout> {
-        self.store_collected_before(u64::MAX)?;
-        self.flush_l2()?;
+    /// Writes the remaining tables, and flushes the output. `compression` is that of the compressed clusters.
+    pub(super) fn finish(mut self, compression: Option<Compression>) -> Result<Layout> {
+        self.complete_l2()?;
+        self.write_pending()?;
         let l1 = std::mem::take(&mut self.l1);
         let l1_offset = self.append_table(&l1)?;
 
@@ -199,6 +206,7 @@ impl<W: Write> Writer<W> {
         self.out.flush()?;
         Ok(Layout {
             geometry: self.geometry,
+            compression,
             l1_offset,
             l1_entries: l1.len() as u32,
             refcount_table_offset,

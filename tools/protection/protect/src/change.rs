@@ -71,7 +71,7 @@ pub struct Settings {
     pub backup_chain_days: Option<u16>,
     /// See [`Policies::verify_seconds`].
     pub verify_budget: Option<Duration>,
-    /// See [`BackupPolicy::compress`].
+    /// Whether the backups are compressed.
     pub compress: Option<bool>,
     /// See [`ReplicationPolicy::targets`].
     pub replication: Option<Switch<Vec<String>>>,
@@ -164,7 +164,10 @@ impl Settings {
             let is_blank = backup.after_command.as_ref().is_some_and(|command| command.trim().is_empty());
             ensure!(!is_blank, "--after-backup is empty; specify a command, or 'off'");
             backup.after_timeout_seconds = self.after_backup_timeout.map(|timeout| timeout.as_secs()).or(backup.after_timeout_seconds);
-            backup.compress = self.compress.unwrap_or(backup.compress);
+            if let Some(compress) = self.compress {
+                backup.compress = compress;
+                backup.no_compress = !compress;
+            }
         }
         Ok(())
     }

@@ -86,6 +86,7 @@ fn inherit(policy: &mut Policy, above: &Policy, own: &BTreeSet<String>) {
         copy_if(inherits(AFTER_BACKUP), &mut backup.after_command, &above.after_command);
         copy_if(inherits(AFTER_BACKUP_TIMEOUT), &mut backup.after_timeout_seconds, &above.after_timeout_seconds);
         copy_if(inherits(COMPRESS), &mut backup.compress, &above.compress);
+        copy_if(inherits(COMPRESS), &mut backup.no_compress, &above.no_compress);
     } else {
         copy_if(inherits(BACKUP), &mut policy.backup, &above.backup);
     }

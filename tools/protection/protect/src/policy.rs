@@ -91,9 +91,12 @@ pub struct BackupPolicy {
     pub start_minute: u16,
     /// `None` leaves the retention as it is.
     pub keep_days: Option<u32>,
-    /// Whether they are compressed.
+    /// `--compress` was given. Only a host with 0.7.0 heeds this, and it cannot read a policy without it.
     pub compress: bool,
-    /// The days from one full backup of a VM to the next. `None` means a week.
+    /// `--no-compress` was given.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_compress: bool,
+    /// The days from one full backup of a VM to the next. `None` means a differential backup each week.
     pub chain_days: Option<u16>,
     /// The weekly, monthly and yearly backups that stay beyond [`Self::keep_days`].
     #[serde(default)]

@@ -13,7 +13,7 @@ use anyhow::{Context, Error, Result, ensure};
 use jiff::tz::TimeZone;
 use luna_backup::chain_length::ChainLength;
 use luna_backup::repository::{NotMounted, Repository};
-use luna_backup::run::{Backup, DEFAULT_CHAIN_FILES, DEFAULT_INTERVAL_SECONDS};
+use luna_backup::run::{Backup, DEFAULT_CYCLE_LENGTH, DEFAULT_INTERVAL_SECONDS, Renewal};
 use luna_client::failure::one_line;
 use luna_client::local_time::now_ms;
 use luna_client::progress;
@@ -323,8 +323,9 @@ impl Worker<'_> {
             repository: &Repository::at(policy.repository.as_ref())?,
             keep_days: policy.keep_days,
             keep_periods: policy.keep_periods.clone(),
-            chain: ChainLength::Staggered(policy.chain_days.map_or(DEFAULT_CHAIN_FILES, usize::from)),
-            compresses: policy.compress,
+            chain: ChainLength::Staggered(policy.chain_days.map_or(DEFAULT_CYCLE_LENGTH, usize::from)),
+            renewal: if policy.chain_days.is_some() { Renewal::Full } else { Renewal::Differential },
+            compresses: !policy.no_compress,
             ignores_overlays: false,
         })
     }

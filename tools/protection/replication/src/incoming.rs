@@ -147,7 +147,7 @@ impl Staging {
                 .push(self.prepare(store, points, image, base).with_context(|| format!("cannot prepare {}", self.0.shown(&image.name)))?);
         }
         let files = self.open_images(images)?.context("an arriving image was deleted")?;
-        let ready = Ready { methods, start: Position::default(), lacking: None };
+        let ready = Ready { methods, start: Position::default(), lacking: None, accepts_zstd: false };
         Ok(incoming(files, Checkpoint { point: point.id(), time_ms: point.time_ms, bases, ready }))
     }
 

@@ -202,7 +202,7 @@ impl Link {
 
     /// Sends a message. Writes to an image may wait in the buffer until another kind of message follows.
     pub(crate) fn send(&self, message: &Message<&[u8]>) -> Result<()> {
-        let is_write = matches!(message, Message::Data { .. } | Message::Zero { .. });
+        let is_write = matches!(message, Message::Data { .. } | Message::Compressed { .. } | Message::Zero { .. });
         let mut writer = self.writer.lock();
         let sent = message.write(&mut writer).and_then(|()| if is_write { Ok(()) } else { writer.flush() });
         drop(writer);

@@ -329,7 +329,7 @@ impl Round<'_> {
         let link = self.link;
         let mut transfer = Transfer::new(&point.manifest, &incoming.checkpoint.ready)?;
         let lacking = Some(defects::lacking_here(self.store, &point.manifest));
-        link.send(&Message::Ready(Ready { lacking, ..incoming.checkpoint.ready.clone() }))?;
+        link.send(&Message::Ready(Ready { lacking, accepts_zstd: true, ..incoming.checkpoint.ready.clone() }))?;
         let mut unchecked_bytes = SPACE_CHECK_BYTES;
         let mut checkpoint_due = Instant::now() + CHECKPOINT_INTERVAL;
         loop {

@@ -353,7 +353,7 @@ impl<'a> Round<'a> {
             }
             Ok(())
         };
-        let mut upload = Upload::new(link, &progress, &watch);
+        let mut upload = Upload::new(link, ready.accepts_zstd, &progress, &watch);
         all.into_iter().zip(ready.methods).try_for_each(|(snapshots, method)| upload.send_image(snapshots, method, ready.start))?;
         held_locks::require_all()?;
         link.send(&Message::End { writes: upload.counts.writes })?;

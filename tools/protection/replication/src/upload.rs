@@ -5,6 +5,7 @@ use super::link::Link;
 use crate::rules::message::{MAX_CHECKSUMS, Message, Method, Position, unexpected};
 use crate::rules::transfer::{BLOCK_BYTES, CHECKSUM_SPAN_BYTES};
 use anyhow::{Context, Result, bail};
+use luna_client::compression;
 use luna_client::progress::Progress;
 use luna_client::snapshots::attribute::path_of;
 use luna_client::snapshots::changes::{Changes, Range, data_ranges, next_data};
@@ -88,14 +89,22 @@ enum Block {
     Unchanged,
 }
 
-/// A range that was read, and what the target needs of each block.
+/// Adjacent blocks of a chunk of which the target needs the same.
+struct Run {
+    kind: Block,
+    bytes: std::ops::Range<usize>,
+    compressed: Option<Vec<u8>>,
+}
+
+/// A range that was read, and what the target needs of it.
 struct Piece {
     range: Range,
-    content: Option<(Chunk, Vec<Block>)>,
+    content: Option<(Chunk, Vec<Run>)>,
 }
 
 pub(crate) struct Upload<'a> {
     link: &'a Link,
+    compresses: bool,
     progress: &'a Progress,
     /// Is called every few seconds, and can end the transfer.
     watch: &'a dyn Fn() -> Result<()>,
@@ -107,8 +116,8 @@ pub(crate) struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    pub(crate) fn new(link: &'a Link, progress: &'a Progress, watch: &'a dyn Fn() -> Result<()>) -> Self {
-        Self { link, progress, watch, last_progress: Instant::now(), image: 0, finished_bytes: 0, counts: Counts::default() }
+    pub(crate) fn new(link: &'a Link, compresses: bool, progress: &'a Progress, watch: &'a dyn Fn() -> Result<()>) -> Self {
+        Self { link, compresses, progress, watch, last_progress: Instant::now(), image: 0, finished_bytes: 0, counts: Counts::default() }
     }
 
     /// Sends the next image, as far as it lies behind `start`.
@@ -141,29 +150,34 @@ impl<'a> Upload<'a> {
         base: Option<BaseContent<'_>>,
         method: Method,
     ) -> Result<()> {
+        let compresses = self.compresses;
         let read = |range: Range| {
-            let content = range.has_data.then(|| read_and_classify(file, range, base)).transpose()?;
+            let mut content = range.has_data.then(|| read_and_classify(file, range, base)).transpose()?;
+            if compresses && let Some((chunk, runs)) = &mut content {
+                for run in runs.iter_mut().filter(|run| run.kind == Block::Data) {
+                    run.compressed = compression::compress(&chunk.bytes()[run.bytes.clone()])?;
+                }
+            }
             Ok(Piece { range, content })
         };
         map_in_order(in_chunks(ranges), read, |piece| self.send_piece(&piece, method))
     }
 
     fn send_piece(&mut self, Piece { range, content }: &Piece, method: Method) -> Result<()> {
-        let Some((chunk, blocks)) = content else {
+        let Some((chunk, runs)) = content else {
             self.write(&Message::Zero { at: self.position(range.offset), length: range.length })?;
             return self.reach(range.end());
         };
         self.counts.changed_bytes += range.length;
-        let mut start = 0;
-        for run in blocks.chunk_by(|a, b| a == b) {
-            let bytes = &chunk.bytes()[start..chunk.bytes().len().min(start + run.len() * BLOCK)];
-            let at = self.position(range.offset + start as u64);
-            match run[0] {
-                Block::Data => self.write(&Message::Data { at, bytes })?,
-                Block::Zero if method != Method::Full => self.write(&Message::Zero { at, length: bytes.len() as u64 })?,
-                Block::Zero | Block::Unchanged => {}
+        for run in runs {
+            let bytes = &chunk.bytes()[run.bytes.clone()];
+            let at = self.position(range.offset + run.bytes.start as u64);
+            match (run.kind, &run.compressed) {
+                (Block::Data, Some(frame)) => self.write(&Message::Compressed { at, frame })?,
+                (Block::Data, None) => self.write(&Message::Data { at, bytes })?,
+                (Block::Zero, _) if method != Method::Full => self.write(&Message::Zero { at, length: bytes.len() as u64 })?,
+                (Block::Zero | Block::Unchanged, _) => {}
             }
-            start += bytes.len();
         }
         self.reach(range.end())
     }
@@ -244,7 +258,7 @@ impl<'a> Upload<'a> {
     }
 }
 
-fn read_and_classify(file: &File, range: Range, base: Option<BaseContent<'_>>) -> Result<(Chunk, Vec<Block>)> {
+fn read_and_classify(file: &File, range: Range, base: Option<BaseContent<'_>>) -> Result<(Chunk, Vec<Run>)> {
     let chunk = Chunk::read(file, range.offset, range.length)?;
     let mut blocks = vec![Block::Unchanged; chunk.bytes().len().div_ceil(BLOCK)];
     for run in changed_runs(chunk.bytes(), range.offset, base) {
@@ -258,5 +272,10 @@ fn read_and_classify(file: &File, range: Range, base: Option<BaseContent<'_>>) -
             }
         }
     }
-    Ok((chunk, blocks))
+    let mut runs = Vec::<Run>::new();
+    for same in blocks.chunk_by(|a, b| a == b) {
+        let start = runs.last().map_or(0, |last| last.bytes.end);
+        runs.push(Run { kind: same[0], bytes: start..chunk.bytes().len().min(start + same.len() * BLOCK), compressed: None });
+    }
+    Ok((chunk, runs))
 }

@@ -7,7 +7,6 @@ use luna_backup::catalog::Catalog;
 use luna_backup::long_term::{Counts, Period};
 use luna_backup::mounted::Mounted;
 use luna_backup::repository::Repository;
-use luna_backup::run::DEFAULT_CHAIN_FILES;
 use luna_backup::selector::Selector;
 use luna_client::failure::one_line;
 use luna_client::lun_check::require_lun_of;
@@ -56,7 +55,7 @@ After a run, 'luna status' expects a backup every day. Once one is late or the V
 
 Examples:
   luna backup run /srv/vms --to /mnt/backup
-  luna backup run /srv/vms/web --to /mnt/backup --full --compress")]
+  luna backup run /srv/vms/web --to /mnt/backup --full")]
     Run(RunArgs),
     /// List the backups, and check that their files are present
     #[command(after_help = "Examples:
@@ -128,15 +127,18 @@ pub struct RunArgs {
     /// Keep the backups of this many days; only 'prune' can lower it [default: unchanged, at first 28]
     #[arg(long, value_name = "DAYS", value_parser = |text: &str| values::days::<u32>(text, MAX_KEEP_DAYS))]
     pub keep: Option<u32>,
-    /// Make a full backup after this many backups in a chain
-    #[arg(long, value_name = "COUNT", default_value_t = DEFAULT_CHAIN_FILES as u16, value_parser = clap::value_parser!(u16).range(1..=366))]
-    pub chain: u16,
-    /// Make a full backup now
+    /// Make a full backup after this many backups [default: a differential one after 7]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=366))]
+    pub chain: Option<u16>,
+    /// Make a full backup now, which builds on no other file
     #[arg(long, conflicts_with = "chain")]
     pub full: bool,
-    /// Compress the backups, which saves space and uses one core
+    /// Compress the backups with zstd, which is the default
     #[arg(long)]
     pub compress: bool,
+    /// Do not compress them, as for a share that deduplicates
+    #[arg(long, conflicts_with = "compress")]
+    pub no_compress: bool,
     /// How often you run this command, so that 'luna status' can report a late backup [default: unchanged, at first 1d]
     #[arg(long, value_name = "TIME", value_parser = values::long_time)]
     pub expect_every: Option<Duration>,

@@ -42,6 +42,7 @@ struct Row<'a> {
     time_ms: i64,
     verified_ms: Option<i64>,
     full: bool,
+    differential: bool,
     held: bool,
     retained_as: Vec<&'static str>,
     #[serde(skip)]
@@ -86,6 +87,7 @@ impl<'a> Row<'a> {
             backup: &backup.name,
             time_ms: backup.time_ms,
             full: backup.is_full(),
+            differential: !backup.is_full() && backup.begins_cycle(),
             held: luna_backup::holds::is_held(set, backup),
             retained_as: long_term_marks(set).iter().filter(|(name, _)| *name == backup.name).map(|(_, period)| period.name()).collect(),
             is_being_restored: luna_backup::holds::is_held_by_restore(set, backup),
@@ -110,7 +112,13 @@ impl<'a> Row<'a> {
             (_, Some(path)) => format!("{state} (VM moved to {})", escaped(listed_source(path))),
             (_, None) => format!("{state} (VM deleted)"),
         };
-        let kind = if self.full { "full" } else { "incremental" };
+        let kind = if self.full {
+            "full"
+        } else if self.differential {
+            "differential"
+        } else {
+            "incremental"
+        };
         let taken = from_unix_ms(self.time_ms).unwrap_or_default();
         [
             escaped(listed_source(self.vm)),
@@ -159,10 +167,11 @@ fn print_tables(catalog: &Catalog, rows: &[Row<'_>]) {
 
 pub(super) fn run(catalog: &Catalog, sets: &[BackupSet], depth: Depth, is_json: bool) -> Result<()> {
     let mut rows = Vec::new();
+    let mut templates = luna_backup::verify::IntactTemplates::default();
     for set in sets {
         let results = match depth {
             Depth::Headers => set.backups.iter().map(|backup| set.check(backup)).collect(),
-            Depth::Checksums => luna_backup::verify::verify(set, &set.backups)?,
+            Depth::Checksums => luna_backup::verify::verify(set, &set.backups, &mut templates)?,
         };
         if depth == Depth::Checksums && set.is_from_script {
             eprintln!("luna: the backups of {} have no checksums, so only their structure was checked", escaped(&set.source));

@@ -18,6 +18,7 @@ use luna_backup::prune::{PruneOptions, Pruned};
 use luna_backup::repository::Repository;
 use luna_backup::restore::choice::Choice;
 use luna_backup::run::Backup;
+use luna_backup::run::{DEFAULT_CYCLE_LENGTH, Renewal};
 use luna_backup::selector::{Purpose, Selector};
 use luna_backup::set::BackupSet;
 use luna_client::escape::escaped;
@@ -84,7 +85,7 @@ fn back_up(args: &RunArgs) -> Result<()> {
     let repository = Repository::at(&args.to)?;
     repository.init_if_new(&store)?;
     let results = vms.into_iter().map(|paths| {
-        let chain = ChainLength::Exactly(if args.full { 1 } else { args.chain.into() });
+        let chain = ChainLength::Exactly(if args.full { 1 } else { args.chain.map_or(DEFAULT_CYCLE_LENGTH, usize::from) });
         let backup = Backup {
             store: &store,
             paths,
@@ -92,7 +93,8 @@ fn back_up(args: &RunArgs) -> Result<()> {
             keep_days: args.keep,
             keep_periods: Counts::new(),
             chain,
-            compresses: args.compress,
+            renewal: if args.chain.is_some() { Renewal::Full } else { Renewal::Differential },
+            compresses: !args.no_compress,
             ignores_overlays: args.ignore_overlays,
         };
         let filling = |record: &_| luna_protect::filling::before_copy(&store, record, &backup.paths);

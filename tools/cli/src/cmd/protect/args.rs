@@ -93,7 +93,7 @@ pub struct PolicyArgs {
     /// Also keep this many yearly backups beyond those days [at first: 0]
     #[arg(long, value_name = "COUNT")]
     backup_keep_yearly: Option<u16>,
-    /// Make a full backup of each VM every so many days, on a day of its own [at first: 7]
+    /// Make a full backup of each VM every so many days, on a day of its own [at first: a differential one each week]
     #[arg(long, value_name = "DAYS", value_parser = |text: &str| values::days::<u16>(text, 180))]
     backup_chain: Option<u16>,
     /// Verify the stored backups of this volume for this long each day, or 'off' [at first: 2h]
@@ -107,10 +107,10 @@ pub struct PolicyArgs {
     /// Kill that command, and report it as failed, after this time [at first: 6h]
     #[arg(long, value_name = "TIME", value_parser = parse_interval)]
     after_backup_timeout: Option<Duration>,
-    /// Compress the backups [at first: no]
+    /// Compress the backups with zstd [at first: yes]
     #[arg(long)]
     compress: bool,
-    /// Stop compressing them
+    /// Stop compressing them, as for a share that deduplicates
     #[arg(long, conflicts_with = "compress")]
     no_compress: bool,
     /// Replicate each VM to a directory below this one, or 'off'. Repeat it for further hosts of that site

@@ -52,7 +52,7 @@ fn options(policy: &Policy) -> Vec<String> {
         options.extend(backup.keep_days.map(|days| format!("--backup-keep {days}")));
         options.extend(backup.keep_periods.iter().map(|(period, count)| format!("--backup-keep-{} {count}", period.name())));
         options.extend(backup.chain_days.map(|days| format!("--backup-chain {days}")));
-        options.extend(backup.compress.then(|| "--compress".to_owned()));
+        options.extend(backup.no_compress.then(|| "--no-compress".to_owned()));
         options.extend(backup.after_command.as_ref().map(|command| format!("--after-backup {}", paste::word(command))));
         options.extend(backup.after_timeout_seconds.map(|seconds| format!("--after-backup-timeout {}", in_whole_units(seconds))));
     }

@@ -10,7 +10,7 @@ mod snapshots;
 mod space;
 
 pub use disk::{Disk, Opener};
-pub use reclaimable::{ChainSpace, origin_of, reclaimable_bytes, reclaimable_in_chain};
+pub use reclaimable::{Ancestor, ChainSpace, ancestor_of, origin_of, reclaimable_bytes, reclaimable_in_chain};
 pub use snapshots::Snapshot;
 pub use space::{STILL_FREEING, SpaceReader, human_or_unknown};
 

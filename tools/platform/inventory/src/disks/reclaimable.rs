@@ -98,6 +98,28 @@ pub fn origin_of(spaces: &SpaceReader, file: &Path, generations: u32, inode: u64
     Ok((shape.inode == inode && shape.origin != 0).then_some(shape.origin))
 }
 
+/// A version from which a file has inherited blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub struct Ancestor {
+    /// Together with the next three fields, this identifies its content on the volume.
+    pub inode: u64,
+    /// Tells it from the other files with that number.
+    pub generation: u64,
+    /// In bytes.
+    pub size: u64,
+    /// A volume that was reverted to an array snapshot hands out the same inodes and generations again.
+    pub mtime_ns: i64,
+    /// The blocks that it maps.
+    pub blocks: u64,
+    /// How many versions inherit directly from it.
+    pub children: u32,
+}
+
+/// The ancestor that lies this many generations back. Fails if there is none, or if the daemon predates 0.8.0.
+pub fn ancestor_of(spaces: &SpaceReader, file: &Path, generations: u32) -> Result<Ancestor> {
+    Route { ancestors: generations, ..Route::to_file(spaces, file) }.ask("shape")
+}
+
 /// The ancestors of an image, as far as they are ordinary snapshots without clones.
 #[derive(Deserialize)]
 struct Chain {

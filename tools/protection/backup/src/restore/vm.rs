@@ -162,7 +162,7 @@ impl VmRestore<'_> {
         let (mut recovery, mut restored) = self.plan(&presences, was_begun)?;
         let files = backup.files.iter().zip(&restored).filter(|(_, target)| target.is_written()).map(|(file, _)| file.clone()).collect();
         let written = Manifest { files, ..backup.clone() };
-        if let Some(Err(error)) = verify::verify(set, std::slice::from_ref(&written))?.pop() {
+        if let Some(Err(error)) = verify::verify(set, std::slice::from_ref(&written), &mut verify::IntactTemplates::default())?.pop() {
             self.accept_damage(&error)?;
         }
         if self.site.request.kind == Kind::Copy && self.destination.volume.is_some() {

@@ -1,7 +1,7 @@
 //! The messages of the stream, and their encoding as frames.
 
 use crate::rules::error::{Error, from_json, require, shortened};
-use crate::rules::frame::{Frame, FrameWriter};
+use crate::rules::frame::{Frame, FrameWriter, MAX_PAYLOAD_BYTES};
 use crate::rules::manifest::{MAX_IMAGES, is_point_name};
 use crate::rules::primary::{MAX_COUNTER, Primary, is_id};
 use crate::rules::retention::MAX_KEEP_DAYS;
@@ -151,6 +151,9 @@ pub struct Ready {
     /// Those of the manifest's needs that the receiving site does not have. A stored checkpoint has `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lacking: Option<Vec<String>>,
+    /// The receiver understands [`Message::Compressed`]. A stored checkpoint does not say.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_zstd: bool,
 }
 
 /// Why the receiver ends the connection.
@@ -192,12 +195,31 @@ pub enum Message<Bytes = Vec<u8>> {
     Inventory(Inventory),
     Begin(Begin),
     Ready(Ready),
-    Data { at: Position, bytes: Bytes },
-    Zero { at: Position, length: u64 },
-    Checksums { at: Position, checksums: Vec<[u8; 32]> },
-    Wanted { at: Position, bits: Bitmap },
+    Data {
+        at: Position,
+        bytes: Bytes,
+    },
+    /// It is decoded as [`Self::Data`].
+    Compressed {
+        at: Position,
+        frame: Bytes,
+    },
+    Zero {
+        at: Position,
+        length: u64,
+    },
+    Checksums {
+        at: Position,
+        checksums: Vec<[u8; 32]>,
+    },
+    Wanted {
+        at: Position,
+        bits: Bitmap,
+    },
     Progress(Position),
-    End { writes: u64 },
+    End {
+        writes: u64,
+    },
     Done,
     Keepalive,
     Refusal(Refusal),
@@ -221,6 +243,7 @@ impl<Bytes: AsRef<[u8]>> Message<Bytes> {
             Self::Done => writer.write(11, &[]),
             Self::Keepalive => writer.write(12, &[]),
             Self::Refusal(refusal) => writer.write(13, &[&serde_json::to_vec(refusal)?]),
+            Self::Compressed { at, frame } => writer.write(14, &[&position(at), frame.as_ref()]),
         }
     }
 }
@@ -234,7 +257,7 @@ impl Message {
             2 => Self::Inventory(from_json(&payload, MAX_JSON_BYTES)?),
             3 => Self::Begin(from_json(&payload, MAX_JSON_BYTES)?),
             4 => Self::Ready(from_json(&payload, MAX_JSON_BYTES)?),
-            5..=9 => {
+            5..=9 | 14 => {
                 let image = u64::from_le_bytes(field(payload.get(..8))?);
                 let offset = u64::from_le_bytes(field(payload.get(8..POSITION_BYTES))?);
                 require(image < MAX_IMAGES as u64, "a position is in an image that does not exist")?;
@@ -260,6 +283,10 @@ impl Message {
             6 => Self::Zero { at, length: u64::from_le_bytes(field(Some(&rest))?) },
             7 => Self::Checksums { at, checksums: rest.chunks(32).map(|sum| field(Some(sum))).collect::<Result<_, _>>()? },
             8 => Self::Wanted { at, bits: Bitmap(field(Some(&rest))?) },
+            14 => {
+                let bytes = luna_client::compression::decompress(&rest, MAX_PAYLOAD_BYTES - POSITION_BYTES);
+                Self::Data { at, bytes: bytes.map_err(|error| Error::Invalid(format!("compressed data cannot be read: {error}")))? }
+            }
             _ => Self::Progress(at),
         })
     }
