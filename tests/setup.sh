@@ -51,6 +51,7 @@ test | test-all | bench)
     want lvmconfig lvm2
     want sfdisk fdisk
     want pgrep procps
+    want fincore util-linux-extra
     ;;
 esac
 case $what in

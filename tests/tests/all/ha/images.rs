@@ -102,3 +102,16 @@ fn a_committed_overlay_is_left_but_a_new_one_may_have_its_name() -> Result {
         site.sh(0, &format!("virsh define /srv/vms/web.def; rm /srv/vms/web.overlay; {snapshot}; virsh start web")).map(drop)
     })
 }
+
+#[test]
+fn a_vm_that_has_moved_to_a_volume_without_ha_is_a_problem_until_it_is_excluded() -> Result {
+    Site::run(Layout { volumes: &["vms", "fast"], ..Layout::default() }, |site| {
+        site.define(0, "web", "")?;
+        site.sh(0, "virsh start web")?;
+        site.until(0, "luna ha /srv/vms | grep -E '^web +running'")?;
+        site.sh(0, "virsh blockcopy web hda /srv/fast/web.raw --wait --pivot --transient-job")?;
+        site.until(1, "luna status /srv/vms | grep 'web has moved to a volume without HA'")?;
+        site.sh(1, "luna ha /srv/vms web --exclude")?;
+        site.until(1, "luna ha /srv/vms")
+    })
+}

@@ -206,6 +206,36 @@ fn a_deletion_takes_no_vm_by_a_guess_and_nothing_that_a_kept_file_builds_on() ->
 }
 
 #[test]
+fn a_deletion_sees_hidden_and_recent_overlays_and_names_the_disks_that_it_leaves() -> Result {
+    let lab = Lab::new("by-name-overlays", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/web/a.raw", "images/web/b.raw", "images/web/c.raw", "images/web/detached.raw"])?;
+    let mut disks = Vec::from_iter(["a", "b", "c"].map(|name| disk(&format!("vd{name}"), "raw", &format!("VOLUME/images/web/{name}.raw"))));
+    host.define("web", "", &disks)?;
+    ok(&host, "vm snapshot VOLUME web --name golden")?;
+    // With so many headers, the jobs of a volume share their search for overlays.
+    fs::create_dir(lab.path(".staging"))?;
+    (0..200).try_for_each(|number| fs::write(lab.path(format!(".staging/{number}.qcow2")), ""))?;
+    ok(&host, "vm snapshot VOLUME web --delete golden --dry-run")?;
+    lab.qemu_img("create -f qcow2 -F raw -b web/c.raw@golden VOLUME/images/recent.qcow2")?;
+    refuses(&host, "vm snapshot VOLUME web --delete golden", "an overlay builds on it")?;
+
+    lab.qemu_img("create -f qcow2 -F raw -b ../images/web/a.raw VOLUME/.staging/hidden.qcow2")?;
+    lab.qemu_img("create -f qcow2 -F raw -b web/b.raw VOLUME/images/former.qcow2")?;
+    lab.ok("snapshot VOLUME/images/former.qcow2 --name kept")?;
+    fs::remove_file(lab.path("images/former.qcow2"))?;
+    disks.push(disk("vdd", "raw", "/srv/elsewhere/d.raw"));
+    host.define("web", "", &disks)?;
+    let summary = ok(&host, "vm delete VOLUME web --yes")?;
+    for line in ["/srv/elsewhere/d.raw, because it is not on this volume", "detached.raw, because it is not a disk"] {
+        ensure!(summary.contains(line), "{summary}");
+    }
+    let is_left = ["a.raw", "b.raw", "c.raw", "c.raw@golden"].map(|name| lab.path(format!("images/web/{name}")).exists());
+    ensure!(is_left == [true, true, false, true], "{summary}");
+    lab.finish()
+}
+
+#[test]
 fn a_vm_that_has_moved_to_a_volume_without_a_policy_stays_a_problem_there() -> Result {
     let lab = Lab::new("by-name-moved", 1)?.with_second_site()?;
     let host = Platform::new(&lab, "host")?;

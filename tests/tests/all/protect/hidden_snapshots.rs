@@ -117,3 +117,24 @@ fn the_job_of_an_unchanged_vm_reads_nothing_about_the_others() -> Result {
     ensure!(snapshots(&lab)?.len() == 2 * names.len());
     lab.finish()
 }
+
+#[test]
+fn a_snapshot_stays_in_the_page_cache_but_a_later_file_with_its_name_is_read_anew() -> Result {
+    let lab = Lab::new("snapshot-pages", 2)?;
+    let snapshot = lab.path("web.raw@kept");
+    for seed in [1, 2] {
+        scribble(&lab.path("web.raw"), 0, 65_536, seed)?;
+        lab.ok("snapshot VOLUME/web.raw --name kept")?;
+        let elsewhere = lab.cluster.path(1, "web.raw@kept");
+        ensure!(fs::read(&elsewhere)? == fs::read(lab.path("web.raw"))?);
+        let resident = || tool("fincore", &["--bytes", "--noheadings", "--output", "RES", &text(&elsewhere)]);
+        // The kernel tells the daemon of a close only afterwards.
+        luna_tests::wait_until("the pages stay", std::time::Duration::from_secs(20), || {
+            let was_read = fs::read(&elsewhere).is_ok();
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            was_read && resident().is_ok_and(|bytes| bytes.trim() == "65536")
+        })?;
+        fs::remove_file(&snapshot)?;
+    }
+    lab.finish()
+}

@@ -9,6 +9,7 @@ use luna_client::local_time::warn_if_in_future;
 use luna_client::progress;
 use luna_guests::recovery::{Cloned, NewVm, Original};
 use luna_inventory::jobs::{JobStore, STORE_DIRECTORY};
+use luna_recovery::Overrides;
 use serde::Serialize;
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -49,6 +50,9 @@ pub struct CloneArgs {
     /// Leave out the disks that are not on this volume
     #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     ignore_other_disks: bool,
+    /// Clone a snapshot even if its backing file has been modified since, which may corrupt the clone
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
+    ignore_overlays: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -86,7 +90,7 @@ pub fn run(args: &CloneArgs) -> Result<()> {
     ensure!(BTreeSet::from_iter(&args.names).len() == args.names.len(), "each clone needs a name of its own");
     let volume = Volume::open(&args.dir)?;
     let parent = args.into.as_deref().map(|given| parent_on(&volume, given)).transpose()?;
-    let vm = volume.named(&args.vm)?;
+    let vm = volume.named_with(&args.vm, Overrides { ignores_overlays: args.ignore_overlays, ..Overrides::default() })?;
     let original = vm
         .require_libvirt(|tool, id| format!("{tool} clone {id} NEW_ID"))
         .and_then(|()| vm.require_all_disks_here(args.ignore_other_disks))

@@ -10,9 +10,9 @@ use luna_client::images::MIN_IMAGE_BYTES;
 use luna_client::local_time::now_ms;
 use luna_client::{daemon, paste};
 use luna_format::cluster::RETENTION_KEY;
-use luna_guests::recovery::{Deletion, KeptFile};
+use luna_guests::recovery::{Deletion, KeptFile, NamedVm};
 use luna_inventory::disks::human_or_unknown;
-use luna_inventory::jobs::{Job, JobKind};
+use luna_inventory::jobs::{JobKind, JobStore};
 use luna_protect::change::forget_jobs;
 use serde::Serialize;
 use std::fmt::Write;
@@ -103,6 +103,17 @@ fn confirm(name: &str) -> Result<()> {
     Ok(())
 }
 
+fn carry_out(store: &JobStore, vm: &NamedVm, deletion: &Deletion<'_>) -> Result<()> {
+    let name = escaped(vm.name());
+    deletion.apply().with_context(|| format!("cannot delete {name}"))?;
+    if !deletion.jobs.is_empty() {
+        let advice =
+            || format!("{name} is deleted, but its jobs remain until you run 'luna protect {} --forget'", paste::path(&vm.source()));
+        forget_jobs(store, &vm.source(), |job| deletion.jobs.contains(job), now_ms()).with_context(advice)?;
+    }
+    Ok(())
+}
+
 /// Runs the command.
 pub fn run(args: &DeleteArgs) -> Result<()> {
     let volume = Volume::open(&args.dir)?;
@@ -132,14 +143,14 @@ pub fn run(args: &DeleteArgs) -> Result<()> {
     }
     if must_ask {
         confirm(&name)?;
-    }
-    if !args.dry_run {
-        deletion.apply().with_context(context)?;
-        let is_its_own = |job: &Job| deletion.jobs.contains(job);
-        if !deletion.jobs.is_empty() {
-            forget_jobs(&volume.store, &vm.source(), is_its_own, now_ms())
-                .with_context(|| format!("{name} is deleted, but its jobs remain"))?;
-        }
+        // The question may have been open for hours.
+        let vm = Volume::open(&args.dir)?.named(&args.vm)?;
+        let current = Deletion::plan(&vm).with_context(context)?;
+        let is_unchanged = current.images == deletion.images && current.kept == deletion.kept;
+        ensure!(is_unchanged, "nothing was deleted, because the files of {name} or their users have changed; run the command again");
+        carry_out(&volume.store, &vm, &current)?;
+    } else if !args.dry_run {
+        carry_out(&volume.store, &vm, &deletion)?;
     }
     if args.json {
         print_json(&summary);

@@ -76,7 +76,11 @@ impl Volume {
 
     /// A domain of this host is found even if its definition has never been saved.
     pub(super) fn named(&self, word: &Path) -> Result<NamedVm> {
-        let request = Request { kind: Kind::NewVm, registers: true, ..Request::default() };
+        self.named_with(word, Overrides::default())
+    }
+
+    pub(super) fn named_with(&self, word: &Path, overrides: Overrides) -> Result<NamedVm> {
+        let request = Request { kind: Kind::NewVm, registers: true, overrides, ..Request::default() };
         let mut site = Site::new(Some(&self.store.root), &self.store.root, request)?;
         site.trusts_copy = true;
         let site = Rc::new(site);

@@ -135,6 +135,10 @@ impl<'a> Original<'a> {
                 self.contents.insert(origin.clone(), instant.moves.locate(&store.root, origin));
             }
         } else {
+            let name = escaped(&snapshot.name);
+            luna_client::progress::warn(format!(
+                "the snapshot {name} has only disks, so a clone gets the present definition and UEFI variables"
+            ));
             self.add_snapshot(&snapshot.images, &snapshot.name);
         }
         let guest = parse(site, &self.description, &self.state)?;

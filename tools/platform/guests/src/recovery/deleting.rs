@@ -12,7 +12,7 @@ use crate::store::versions::History;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::{escaped, lossy_path};
 use luna_client::file_flags::require_unprotected;
-use luna_client::images::Format;
+use luna_client::images::{Format, has_image_extension};
 use luna_client::paste;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::hidden;
@@ -34,7 +34,7 @@ use std::time::Duration;
 const UNDEFINE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A file of a deleted VM that stays.
-#[derive(Serialize)]
+#[derive(PartialEq, Eq, Serialize)]
 pub struct KeptFile {
     /// Where it is.
     #[serde(serialize_with = "lossy_path")]
@@ -46,6 +46,7 @@ pub struct KeptFile {
 /// What the deletion of a VM removes.
 pub struct Deletion<'a> {
     vm: &'a NamedVm,
+    dependents: Dependents,
     /// Its disks, with the backing files in its own directory. An overlay comes before its backing file.
     pub images: Vec<PathBuf>,
     /// Their snapshots.
@@ -75,12 +76,14 @@ impl<'a> Deletion<'a> {
         let source = vm.description.source.to_string_lossy();
         let jobs = vm.store.records()?.into_iter().map(|record| record.job).filter(|job| job.source == source);
         let jobs = jobs.filter(|_| vm.known.description.is_some()).collect();
-        let mut deletion = Self { vm, images: Vec::new(), snapshots: Vec::new(), kept: Vec::new(), jobs };
+        let mut deletion =
+            Self { vm, dependents: Dependents::current(), images: Vec::new(), snapshots: Vec::new(), kept: Vec::new(), jobs };
         deletion.choose_images()?;
         deletion.choose_snapshots()?;
         deletion.keep_bases_of_kept_snapshots();
         deletion.images.retain(|image| image.exists());
         deletion.kept.retain(|kept| kept.path.exists());
+        deletion.name_what_is_left()?;
         Ok(deletion)
     }
 
@@ -121,9 +124,35 @@ impl<'a> Deletion<'a> {
         if self.has_been_replaced(path)? {
             return Ok(Some("it is not known to be the file that the VM had".into()));
         }
-        site.require_known_overlays(path, &BTreeSet::new())?;
-        let overlay = site.overlays_of(path, &site.guests()?).into_iter().find(|overlay| !self.images.contains(&overlay.path));
-        Ok(overlay.map(|overlay| format!("the overlay {} builds on it", escaped(&overlay.path))))
+        let unknown = || format!("cannot tell whether an overlay builds on {}", escaped(path));
+        self.dependents.require_complete_search(path, |_| false).with_context(unknown)?;
+        let own = self.own_images();
+        let is_own = |file: &PathBuf| {
+            own.contains(file) || matches!(is_snapshot(file), Ok(true)) && possible_images(file).any(|image| own.contains(&image))
+        };
+        let overlay = self.dependents.referrers_of(path)?.into_iter().find(|file| !is_own(file));
+        Ok(overlay.map(|overlay| format!("the overlay {} builds on it", escaped(&overlay))))
+    }
+
+    /// The images that have been chosen so far, and its former overlays, which may have left snapshots.
+    fn own_images(&self) -> BTreeSet<PathBuf> {
+        let committed = self.vm.known.description.iter().flat_map(|saved| &saved.disks).flat_map(|disk| &disk.committed);
+        let former = committed.map(|overlay| self.absolute(overlay)).filter(|overlay| !overlay.exists());
+        self.images.iter().cloned().chain(former).collect()
+    }
+
+    /// Lists its disks on other storage, and the other images in its directory.
+    fn name_what_is_left(&mut self) -> Result<()> {
+        for disk in self.vm.description.disks.iter().filter(|disk| disk.path.is_none()) {
+            self.kept.push(KeptFile { path: disk.name.clone().into(), reason: "it is not on this volume".into() });
+        }
+        let neighbors = self.vm.own_directory().map(|directory| entries(&directory)).transpose()?.unwrap_or_default();
+        for path in neighbors.into_iter().filter(|path| has_image_extension(path) && !matches!(is_snapshot(path), Ok(true))) {
+            if !self.images.contains(&path) && self.kept.iter().all(|kept| kept.path != path) {
+                self.kept.push(KeptFile { path, reason: "it is not a disk of this VM".into() });
+            }
+        }
+        Ok(())
     }
 
     /// Its UEFI variables and TPM state, if it has those on the volume.
@@ -153,17 +182,14 @@ impl<'a> Deletion<'a> {
     }
 
     fn choose_snapshots(&mut self) -> Result<()> {
-        let committed = self.vm.known.description.iter().flat_map(|saved| &saved.disks).flat_map(|disk| &disk.committed);
-        let former = committed.map(|overlay| self.absolute(overlay)).filter(|overlay| !overlay.exists());
-        let images = BTreeSet::from_iter(self.images.iter().cloned().chain(former));
-        let dependents = Dependents::default();
+        let images = self.own_images();
         for own in &images {
             for path in named_after(own).with_context(|| format!("cannot list the snapshots of {}", escaped(own)))? {
                 let image = possible_images(&path).find(|image| images.contains(image) || matches!(is_snapshot(image), Ok(false)));
                 if image.as_ref() != Some(own) || !matches!(is_snapshot(&path), Ok(true)) {
                     continue;
                 }
-                match self.vm.need_for(&dependents, &path)? {
+                match self.vm.need_for(&self.dependents, &path)? {
                     Some(reason) => self.kept.push(KeptFile { path, reason }),
                     None => self.snapshots.push(path),
                 }
@@ -172,7 +198,7 @@ impl<'a> Deletion<'a> {
         Ok(())
     }
 
-    /// The search for overlays passes over snapshots.
+    /// Its own snapshots were expected to go when the images were chosen.
     fn keep_bases_of_kept_snapshots(&mut self) {
         let Some(volume) = &self.vm.site.volume else { return };
         let format_of = |snapshot: &Path| {
@@ -253,7 +279,6 @@ impl<'a> Deletion<'a> {
         let store = &self.vm.store;
         let _locks = self.jobs.iter().map(|job| store.lock_job(job)).collect::<Result<Vec<StoreLock>>>()?;
         self.keep_history()?;
-        // It may have been started while the command has waited for its answer.
         self.images.iter().try_for_each(|image| require_unused(image))?;
         // Only an overlay leads to its backing file.
         for file in self.snapshots.iter().chain(self.images.iter().rev()) {

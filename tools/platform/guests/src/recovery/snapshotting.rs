@@ -73,7 +73,9 @@ impl NamedVm {
         }
         let saved = self.known.description.as_ref().context("its definition could not be saved on the volume")?;
         let files = create::snapshots(open_all(&images)?, name.as_ref(), Location::Beside, |_| Ok(()))?;
-        record_snapshot(&self.store, saved, name, &images)?;
+        // Without its record, it would lack the definition and the firmware state.
+        record_snapshot(&self.store, saved, name, &images)
+            .inspect_err(|_| files.iter().for_each(|file| drop(std::fs::remove_file(file))))?;
         Ok(files)
     }
 
@@ -81,7 +83,7 @@ impl NamedVm {
     pub fn delete_snapshot(&self, inventory: &Inventory, name: &str, is_dry_run: bool) -> Result<Vec<PathBuf>> {
         let files = Vec::from_iter(self.files_of(inventory, name)?);
         let last = files.last().context("it has no snapshot with this name")?;
-        let dependents = Dependents::default();
+        let dependents = Dependents::current();
         for file in &files {
             if let Some(need) = self.need_for(&dependents, file)? {
                 bail!("{} must stay, because {need}", escaped(file));

@@ -62,6 +62,9 @@ struct Search {
     referenced: BTreeSet<u64>,
     /// By the inode number of a backing file: the images on it that are no snapshots, and whose names state their format.
     overlays: BTreeMap<u64, BTreeSet<PathBuf>>,
+    /// By the inode number of a file: all files whose headers refer to it. It is not shared.
+    #[serde(skip)]
+    referrers: BTreeMap<u64, BTreeSet<PathBuf>>,
     /// Why an overlay may have been missed, by the path below the mount point. The path is empty for a directory that cannot be read.
     obstacles: BTreeMap<PathBuf, String>,
 }
@@ -70,9 +73,22 @@ struct Search {
 #[derive(Default)]
 pub struct Dependents {
     searches: RefCell<BTreeMap<PathBuf, Rc<Search>>>,
+    ignores_shared_search: bool,
 }
 
 impl Dependents {
+    /// For a deletion by an administrator, who may have created an overlay a moment ago.
+    pub fn current() -> Self {
+        Self { ignores_shared_search: true, ..Self::default() }
+    }
+
+    /// The files whose headers refer to `image`, including snapshots and hidden files. Only [`Self::current`] knows them.
+    pub fn referrers_of(&self, image: &Path) -> Result<Vec<PathBuf>> {
+        debug_assert!(self.ignores_shared_search);
+        let (_, search) = self.search_around(image)?;
+        Ok(search.referrers.get(&image.metadata()?.ino()).into_iter().flatten().cloned().collect())
+    }
+
     /// `None` if the snapshot may be deleted, or is gone. Only the overlays that the caller can read are known.
     pub fn need_for(&self, snapshot: &Path) -> Result<Option<Need>> {
         let context = || format!("cannot tell whether {} is in use", escaped(snapshot));
@@ -117,7 +133,10 @@ impl Dependents {
         let root = mounts::whole(&mount.device)?.unwrap_or(mount).dir;
         let search = match self.searches.borrow_mut().entry(root.clone()) {
             Occupied(known) => Rc::clone(known.get()),
-            Vacant(unknown) => Rc::clone(unknown.insert(shared_or_new_search(&root)?.into())),
+            Vacant(unknown) => {
+                let shared = if self.ignores_shared_search { None } else { shared_search(&root) };
+                Rc::clone(unknown.insert(shared.map_or_else(|| new_search(&root), Ok)?.into()))
+            }
         };
         Ok((root, search))
     }
@@ -157,12 +176,13 @@ fn locate(root: &Path, resolver: &Resolver, overlay: &Path, name: &Path) -> Opti
     ends.find_map(|end| if end.place == Place::Volume { inode(end.path) } else { None })
 }
 
-fn shared_or_new_search(root: &Path) -> Result<Search> {
+fn shared_search(root: &Path) -> Option<Search> {
+    let shared: Option<Search> = JobStore { root: root.to_owned() }.read(SHARED_SEARCH_FILE).ok()?;
+    shared.filter(|search| search.time_ms.abs_diff(now_ms()) < MAX_SHARED_AGE_MS)
+}
+
+fn new_search(root: &Path) -> Result<Search> {
     let store = JobStore { root: root.to_owned() };
-    let shared: Option<Search> = store.read(SHARED_SEARCH_FILE).ok().flatten();
-    if let Some(recent) = shared.filter(|search| search.time_ms.abs_diff(now_ms()) < MAX_SHARED_AGE_MS) {
-        return Ok(recent);
-    }
     let catalog = Catalog::read(&store).unwrap_or_else(|_| Catalog::empty(root));
     let resolver = Resolver::new(root)?;
     let mut search = Search { time_ms: now_ms(), ..Search::default() };
@@ -187,6 +207,7 @@ fn shared_or_new_search(root: &Path) -> Result<Search> {
                 for reference in references {
                     let Some(inode) = locate(root, &resolver, overlay, &reference.name) else { continue };
                     search.referenced.insert(inode);
+                    search.referrers.entry(inode).or_default().insert(overlay.clone());
                     if is_image && !reference.is_written {
                         search.overlays.entry(inode).or_default().insert(below_root.clone());
                     }
