@@ -125,7 +125,7 @@ pub enum NodeError {
     /// The Paxos registers do not say what the unreadable blocks at the end of the log contained.
     #[error(
         "could not join: the end of the membership log is unreadable, and this host cannot restore it; check the storage, and run \
-         'luna fsck' on the LUN"
+         'luna fsck LUN'"
     )]
     UnreadableLogEnd,
     /// The reservation key at this LUN was removed before this host had joined.

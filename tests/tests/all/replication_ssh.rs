@@ -225,7 +225,9 @@ fn a_first_copy_and_a_change_arrive_in_a_directory_of_any_name() -> Result {
     let set = "web 1; touch injected $(touch injected) `touch injected` 'a\" *:b";
     let first = sites.send(set, &[])?;
     ensure!(first.sent_bytes >= IMAGE_BYTES as u64, "the first copy sent only {} bytes", first.sent_bytes);
-    File::options().write(true).open(sites.source.path(0, IMAGE))?.write_all_at(&[7; 4096], 1 << 20)?;
+    let mut incompressible = [0; 4096];
+    fastrand::Rng::with_seed(1).fill(&mut incompressible);
+    File::options().write(true).open(sites.source.path(0, IMAGE))?.write_all_at(&incompressible, 1 << 20)?;
     let second = sites.send(set, &[])?;
     ensure!((4096..64 << 10).contains(&second.sent_bytes), "a change of 4 KiB sent {} bytes", second.sent_bytes);
 

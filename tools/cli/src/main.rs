@@ -79,7 +79,7 @@ fn suggest_other_command(args: &[OsString]) {
     match args.get(1).and_then(|command| command.to_str()) {
         Some("restore") => {
             notice(cmd::replication::replica::BACKUP_ADVICE);
-            notice("to fail over to a replica, or to list, test or prune replicas, use 'luna replica'");
+            notice("to fail over to a replica, or to list, test or prune replicas, see 'luna replica --help'");
         }
         Some("send") if args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"--every")) => {
             notice("to send recovery points regularly, use 'luna protect DIR --replicate HOST:PARENT --every TIME'");

@@ -108,7 +108,7 @@ fn a_vm_that_has_moved_to_a_volume_without_ha_is_a_problem_until_it_is_excluded(
     Site::run(Layout { volumes: &["vms", "fast"], ..Layout::default() }, |site| {
         site.define(0, "web", "")?;
         site.sh(0, "virsh start web")?;
-        site.until(0, "luna ha /srv/vms | grep -E '^web +running'")?;
+        site.until(0, "luna ha /srv/vms | grep -E '^web .* running'")?;
         site.sh(0, "virsh blockcopy web hda /srv/fast/web.raw --wait --pivot --transient-job")?;
         site.until(1, "luna status /srv/vms | grep 'web has moved to a volume without HA'")?;
         site.sh(1, "luna ha /srv/vms web --exclude")?;

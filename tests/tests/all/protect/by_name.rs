@@ -230,6 +230,7 @@ fn a_deletion_sees_hidden_and_recent_overlays_and_names_the_disks_that_it_leaves
     for line in ["/srv/elsewhere/d.raw, because it is not on this volume", "detached.raw, because it is not a disk"] {
         ensure!(summary.contains(line), "{summary}");
     }
+    ensure!(summary.matches("not on this volume").count() == 1, "{summary}");
     let is_left = ["a.raw", "b.raw", "c.raw", "c.raw@golden"].map(|name| lab.path(format!("images/web/{name}")).exists());
     ensure!(is_left == [true, true, false, true], "{summary}");
     lab.finish()

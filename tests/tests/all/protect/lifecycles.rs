@@ -3,7 +3,8 @@
 //!
 //! The test knows whose each copy is. After each run of the jobs:
 //! - no two guests share a number, and all copies of a defined guest have one number;
-//! - no backup has changed its number, and none has expired, unless its own guest has got a later one.
+//! - no backup has changed its number, except that one without a definition may get that of its true guest;
+//! - no backup has expired, unless its own guest has got a later one.
 
 use super::lab::{Lab, scribble, text};
 use super::platform::{Platform, disk};
@@ -130,7 +131,8 @@ impl Site<'_> {
             let manifest = read_json(&path)?;
             let number = manifest["owner"].as_u64().with_context(|| format!("{manifest} has no owner"))?;
             if let Some(known) = self.backups.get(&path) {
-                ensure!(known.number == number, "{} has changed its owner", path.display());
+                let is_taken_over = known.guest.is_none() && *self.serials.entry(number).or_insert(known.serial) == known.serial;
+                ensure!(known.number == number || is_taken_over, "{} has changed its owner", path.display());
                 continue;
             }
             let source = manifest["source"].as_str().unwrap_or_default();

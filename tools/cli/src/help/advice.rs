@@ -27,7 +27,7 @@ fn advice_in(source: &str) -> Vec<Advice> {
             Some('\'') => &["'", "\"", " |", " >"],
             Some(' ') if before.ends_with(": ") => &["\"", "\\n", "\n", "; ", ", ", ". ", " (", " &&", " |", " >"],
             // The whole string is a command, which another one includes.
-            Some('"') if before.ends_with("format!(\"") => &["\"", "; ", " &&", " |", " >", ": "],
+            Some('"') if before.ends_with("format!(\"") => &["\"", "; ", " &&", " |", " >", ": ", "  #"],
             _ => continue,
         };
         let end = ends.iter().filter_map(|end| rest.find(end)).min().unwrap_or(rest.len());

@@ -60,7 +60,7 @@ pub(super) fn dead_mounts(scene: &Scene) -> Vec<Finding> {
         let pasted = luna_client::paste::path(dir);
         let dir = dir.display().to_string();
         let why = "processes that use the mount get I/O errors";
-        finding(State::Bad, &dir, "its daemon has exited", why, format!("luna umount {pasted}, then mount it again"))
+        finding(State::Bad, &dir, "its daemon has exited", why, format!("run 'luna umount {pasted}', and mount it again"))
     };
     scene.dead_mounts.iter().map(one).collect()
 }

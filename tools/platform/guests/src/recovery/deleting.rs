@@ -77,7 +77,7 @@ impl<'a> Deletion<'a> {
         let jobs = vm.store.records()?.into_iter().map(|record| record.job).filter(|job| job.source == source);
         let jobs = jobs.filter(|_| vm.known.description.is_some()).collect();
         let mut deletion =
-            Self { vm, dependents: Dependents::current(), images: Vec::new(), snapshots: Vec::new(), kept: Vec::new(), jobs };
+            Self { vm, dependents: Dependents::thorough(), images: Vec::new(), snapshots: Vec::new(), kept: Vec::new(), jobs };
         deletion.choose_images()?;
         deletion.choose_snapshots()?;
         deletion.keep_bases_of_kept_snapshots();
@@ -143,7 +143,7 @@ impl<'a> Deletion<'a> {
 
     /// Lists its disks on other storage, and the other images in its directory.
     fn name_what_is_left(&mut self) -> Result<()> {
-        for disk in self.vm.description.disks.iter().filter(|disk| disk.path.is_none()) {
+        for disk in self.vm.description.disks.iter().filter(|disk| disk.path.is_none() && disk.layers.is_empty()) {
             self.kept.push(KeptFile { path: disk.name.clone().into(), reason: "it is not on this volume".into() });
         }
         let neighbors = self.vm.own_directory().map(|directory| entries(&directory)).transpose()?.unwrap_or_default();

@@ -83,7 +83,7 @@ impl NamedVm {
     pub fn delete_snapshot(&self, inventory: &Inventory, name: &str, is_dry_run: bool) -> Result<Vec<PathBuf>> {
         let files = Vec::from_iter(self.files_of(inventory, name)?);
         let last = files.last().context("it has no snapshot with this name")?;
-        let dependents = Dependents::current();
+        let dependents = Dependents::thorough();
         for file in &files {
             if let Some(need) = self.need_for(&dependents, file)? {
                 bail!("{} must stay, because {need}", escaped(file));

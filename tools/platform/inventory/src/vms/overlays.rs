@@ -73,18 +73,18 @@ struct Search {
 #[derive(Default)]
 pub struct Dependents {
     searches: RefCell<BTreeMap<PathBuf, Rc<Search>>>,
-    ignores_shared_search: bool,
+    is_thorough: bool,
 }
 
 impl Dependents {
-    /// For a deletion by an administrator, who may have created an overlay a moment ago.
-    pub fn current() -> Self {
-        Self { ignores_shared_search: true, ..Self::default() }
+    /// For a deletion by an administrator, who may have created an overlay a moment ago. It reads the headers of snapshots too.
+    pub fn thorough() -> Self {
+        Self { is_thorough: true, ..Self::default() }
     }
 
-    /// The files whose headers refer to `image`, including snapshots and hidden files. Only [`Self::current`] knows them.
+    /// The files whose headers refer to `image`, including snapshots and hidden files. Only [`Self::thorough`] knows them.
     pub fn referrers_of(&self, image: &Path) -> Result<Vec<PathBuf>> {
-        debug_assert!(self.ignores_shared_search);
+        debug_assert!(self.is_thorough);
         let (_, search) = self.search_around(image)?;
         Ok(search.referrers.get(&image.metadata()?.ino()).into_iter().flatten().cloned().collect())
     }
@@ -134,8 +134,8 @@ impl Dependents {
         let search = match self.searches.borrow_mut().entry(root.clone()) {
             Occupied(known) => Rc::clone(known.get()),
             Vacant(unknown) => {
-                let shared = if self.ignores_shared_search { None } else { shared_search(&root) };
-                Rc::clone(unknown.insert(shared.map_or_else(|| new_search(&root), Ok)?.into()))
+                let shared = if self.is_thorough { None } else { shared_search(&root) };
+                Rc::clone(unknown.insert(shared.map_or_else(|| new_search(&root, self.is_thorough), Ok)?.into()))
             }
         };
         Ok((root, search))
@@ -153,10 +153,12 @@ fn is_hidden_from_caller(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref().map(io::Error::kind), Some(ErrorKind::PermissionDenied | ErrorKind::NotFound))
 }
 
-/// The format in which to read the header of a file. Nothing writes to a snapshot, so its image speaks for it.
-fn overlay_format(catalog: &Catalog, file: &Entry) -> Option<Format> {
-    let is_snapshot = image_of(&file.path).is_some() && !has_image_extension(&file.path);
-    let stated = catalog.format_of(&file.path).or_else(|| Format::of_name(&file.path));
+/// The format in which to read the header of a file. Nothing writes to a snapshot, so its image speaks for it, unless `includes_snapshots`.
+fn overlay_format(catalog: &Catalog, file: &Entry, includes_snapshots: bool) -> Option<Format> {
+    let image = image_of(&file.path).filter(|_| !has_image_extension(&file.path));
+    let is_snapshot = image.is_some();
+    let format_of = |path: &Path| catalog.format_of(path).or_else(|| Format::of_name(path));
+    let stated = format_of(&file.path).or_else(|| format_of(&image.filter(|_| includes_snapshots)?));
     match stated {
         Some(Format::Raw) => None,
         None if is_snapshot || is_medium(&file.path) => None,
@@ -181,7 +183,7 @@ fn shared_search(root: &Path) -> Option<Search> {
     shared.filter(|search| search.time_ms.abs_diff(now_ms()) < MAX_SHARED_AGE_MS)
 }
 
-fn new_search(root: &Path) -> Result<Search> {
+fn new_search(root: &Path, includes_snapshots: bool) -> Result<Search> {
     let store = JobStore { root: root.to_owned() };
     let catalog = Catalog::read(&store).unwrap_or_else(|_| Catalog::empty(root));
     let resolver = Resolver::new(root)?;
@@ -193,7 +195,7 @@ fn new_search(root: &Path) -> Result<Search> {
         cost += 1;
         match file {
             Ok(file) if file.path.starts_with(root.join(STORE_DIRECTORY)) => {}
-            Ok(file) => overlays.extend(overlay_format(&catalog, &file).map(|format| (file.path, format))),
+            Ok(file) => overlays.extend(overlay_format(&catalog, &file, includes_snapshots).map(|format| (file.path, format))),
             Err(error) if is_hidden_from_caller(&error) => {}
             Err(error) => _ = search.obstacles.insert(PathBuf::new(), one_line(&error)),
         }
@@ -226,7 +228,11 @@ fn new_search(root: &Path) -> Result<Search> {
     }
     let layers = catalog.descriptions().values().flat_map(|guest| guest.layers()).filter(|layer| image_of(&layer.path).is_some());
     search.referenced.extend(layers.filter_map(|layer| locate(root, &resolver, root, &root.join(&layer.path))));
-    if cost + overlays.len() * COST_OF_HEADER >= MIN_SHARED_COST && rustix::process::geteuid().is_root() && store.path("").is_dir() {
+    if cost + overlays.len() * COST_OF_HEADER >= MIN_SHARED_COST
+        && !includes_snapshots
+        && rustix::process::geteuid().is_root()
+        && store.path("").is_dir()
+    {
         // The next job then searches for itself.
         let _ = store.write(SHARED_SEARCH_FILE, &search);
     }
