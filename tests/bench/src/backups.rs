@@ -91,7 +91,7 @@ fn restic(repository: &Path, arguments: &[&str]) -> Result<()> {
 }
 
 /// A file with several names counts once.
-fn bytes_in(directory: &Path) -> Result<f64> {
+pub(crate) fn bytes_in(directory: &Path) -> Result<f64> {
     Ok(tool("du", &["-sb", &text(directory)])?.split('\t').next().unwrap_or_default().parse()?)
 }
 

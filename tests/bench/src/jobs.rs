@@ -42,7 +42,7 @@ pub fn run(plan: &Plan) -> Result<()> {
     let volume = LargeVolume::with_options(&shape, "noautodefrag,cache=64M")?;
     volume.cluster.mount(0)?;
     println!("| job | round trips |\n|---|---|");
-    println!("| restore after six incremental backups, per MiB | {:.2} |", restore(&volume)?);
+    println!("| restore after six incremental backups, on the volume, per MiB | {:.2} |", restore(&volume)?);
     println!("| `qemu-img convert` of a compressed image into a new disk, per MiB | {:.2} |", import(&volume)?);
     println!("| 16 concurrent writes of a container | {:.2} |", container(&volume)?);
     println!("| leaf reads in series for 32 first writes, beyond the cache | {:.2} |", first_writes(&volume)?);

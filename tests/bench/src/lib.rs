@@ -30,6 +30,7 @@ pub mod product;
 pub mod raw;
 pub mod replication;
 pub mod report;
+pub mod restores;
 pub mod rows;
 pub mod run;
 pub mod site;

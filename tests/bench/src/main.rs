@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 use luna_bench::report::Limits;
 use luna_bench::site::Kind;
-use luna_bench::{age, backups, bare_fuse, busy, check, ha, jobs, large, luns, raw, replication, run, takeover, versions, waits};
+use luna_bench::{age, backups, bare_fuse, busy, check, ha, jobs, large, luns, raw, replication, restores, run, takeover, versions, waits};
 use luna_lun::LunSpec;
 use luna_serve::{Listen, ServeOptions};
 
@@ -63,6 +63,8 @@ enum Command {
     Jobs(jobs::Plan),
     /// Measures the space and the time of backups beside restic (needs root, restic, faketime and qemu-img)
     Backups(backups::Plan),
+    /// Measures a restore from a share with a latency (needs root and faketime)
+    Restores(restores::Plan),
     /// Counts how long a busy guest waits while an administrator or a service works on another host (needs root and qemu-img)
     Waits(waits::Plan),
     /// Measures incremental backups and replication to a second volume; takes over an hour by default (needs root)
@@ -270,6 +272,7 @@ fn command(command: Command) -> anyhow::Result<()> {
         }
         Command::Large(plan) => large::run(&plan),
         Command::Backups(plan) => backups::run(&plan),
+        Command::Restores(plan) => restores::run(&plan),
         Command::Jobs(plan) => jobs::run(&plan),
         Command::Waits(plan) => waits::run(&plan),
         Command::History { lun, gib, snapshot, image } => {

@@ -29,6 +29,8 @@ pub struct Traffic {
     pub requests: u64,
     /// The longest chain of requests in sequence.
     pub round_trips: u64,
+    /// The data of all reads.
+    pub read_bytes: u64,
     /// The longest chain of reads alone.
     pub read_round_trips: u64,
     /// Reads that begin with a node of an extent tree.
@@ -172,6 +174,7 @@ impl Meter {
         if let Some(round_trip) = state.pending.remove(&key).and_then(|pending| pending.round_trip) {
             let traffic = &mut state.traffic;
             traffic.requests += 1;
+            traffic.read_bytes += read_bytes as u64;
             traffic.round_trips = traffic.round_trips.max(round_trip);
             traffic.read_round_trips = traffic.read_round_trips.max(read_round_trip);
             traffic.node_reads += u64::from(kind == Some(Kind::ExtentNode as u16));

@@ -99,3 +99,47 @@ fn a_restore_needs_no_locks_on_the_share() -> Result {
     (0..2).try_for_each(|_| lab.ok("backup restore SHARE --into VOLUME/test").map(drop))?;
     lab.finish()
 }
+
+/// A VM whose second disk can be compressed, with two backups. Returns the full export of that disk.
+fn back_up_two_disks(lab: &Lab) -> Result<PathBuf> {
+    let second = lab.new_vm(100)?.with_file_name("second.raw");
+    let mut rng = fastrand::Rng::with_seed(1);
+    fs::write(&second, String::from_iter((0..24 << 20).map(|_| rng.digit(8))))?;
+    lab.ok("backup run VOLUME/images --to SHARE")?;
+    scribble(&second, 1 << 20, 4096, 2)?;
+    lab.ok("backup run VOLUME/images --to SHARE")?;
+    Ok(tool("find", &[&text(lab.share.path()), "-name", "00001-*second*"])?.trim().into())
+}
+
+#[test]
+fn a_restore_reads_its_backup_once() -> Result {
+    let lab = Lab::new("restore-once", 1)?;
+    let export = back_up_two_disks(&lab)?;
+    let log = text(lab.cluster.dir.join("reads"));
+    let tracing = ["-ff", "-o", &log, "-e", "trace=read,pread64", "-P", &text(&export), &text(luna_tests::luna_bin())];
+    let restore = ["backup", "restore", &text(lab.share.path()), "--into", &text(lab.cluster.dir.join("restored"))];
+    lab.cluster.command(std::process::Command::new("strace").args(tracing).args(restore))?.ok("the restore")?;
+    let calls = tool("sh", &["-c", "cat \"$0\".*", &log])?;
+    let read_bytes: u64 = calls.lines().filter_map(|call| call.rsplit_once(" = ")?.1.parse::<u64>().ok()).sum();
+    let stored_bytes = export.metadata()?.len();
+    ensure!((stored_bytes..stored_bytes / 10 * 11).contains(&read_bytes), "it has read {read_bytes} of {stored_bytes} bytes");
+    ensure!(fs::read(lab.cluster.dir.join("restored/images/100/second.raw"))? == fs::read(lab.path("images/100/second.raw"))?);
+    lab.finish()
+}
+
+#[test]
+fn damage_in_the_last_disk_restores_nothing_and_if_accepted_costs_only_its_cluster() -> Result {
+    let lab = Lab::new("restore-damage", 1)?;
+    let export = back_up_two_disks(&lab)?;
+    // The first compressed cluster follows that of the header.
+    std::os::unix::fs::FileExt::write_all_at(&fs::File::options().write(true).open(&export)?, b"damage", 65_536)?;
+    lab.fails("backup restore SHARE --into VOLUME/test", "its checksum is wrong; choose another backup")?;
+    ensure!(!lab.path("test/images").exists());
+    ensure!(lab.run("backup list SHARE")?.out.contains("has failed its verification"));
+    ensure!(lab.run("protect VOLUME")?.out.contains("its checksum is wrong"));
+    ensure!(lab.ok("backup restore SHARE --into VOLUME/test --ignore-checksums")?.err.contains("restored as zeros"));
+    let mut expected = fs::read(lab.path("images/100/second.raw"))?;
+    expected[..65_536].fill(0);
+    ensure!(fs::read(lab.path("test/images/100/second.raw"))? == expected);
+    lab.finish()
+}

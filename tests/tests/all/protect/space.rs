@@ -135,6 +135,7 @@ fn without_hard_links_each_clone_gets_its_own_copy() -> Result {
 #[test]
 fn damage_to_a_template_gives_each_of_its_clones_a_new_backup() -> Result {
     let lab = with_three_clones("space-damage")?;
+    fs::write(lab.path("images/101/notes.txt"), "a file that is no disk")?;
     lab.ok("protect VOLUME/images --backup SHARE --backup-verify off --run")?;
     flip_a_byte(&templates(&lab)?[0])?;
     lab.fails("backup verify SHARE 101", "damaged")?;
@@ -145,6 +146,8 @@ fn damage_to_a_template_gives_each_of_its_clones_a_new_backup() -> Result {
     lab.expect_states(&["100 protected", "101 protected", "102 protected"])?;
     expect_newest_backups_to_be_right(&lab)?;
     let files = BTreeSet::from_iter(templates(&lab)?.iter().filter_map(|link| Some(link.metadata().ok()?.ino())));
+    let listed: Vec<Value> = serde_json::from_str(&lab.run("backup list SHARE --json")?.out)?;
+    ensure!(listed.iter().all(|backup| backup["full"] == true), "{listed:?}");
     ensure!(files.len() == 2, "the new template is not shared");
     lab.finish()
 }

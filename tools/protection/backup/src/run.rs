@@ -353,6 +353,8 @@ impl Backup<'_> {
         if level == Level::Full {
             require_room_for_full(&set.directory, set.backups.last().into_iter().flat_map(|newest| &newest.files))?;
         }
+        // A backup that replaces a damaged one should not depend on it for the sake of a definition.
+        let is_after_damage = level != Level::Standalone && previous.is_some_and(|previous| set.is_marked_damaged(previous));
         let compression = self.compression()?;
         let working_directory = self.working_directory();
         let mut warnings = Vec::new();
@@ -360,7 +362,7 @@ impl Backup<'_> {
             let target = Target { set, backup: &empty.name, index, compression };
             let export =
                 FileExport { store: self.store, working_directory: &working_directory, target, previous, file, time_ms: empty.time_ms };
-            let Outcome { saved, warning } = export.run(level)?;
+            let Outcome { saved, warning } = export.run(if is_after_damage && file.role == Role::Other { Level::Full } else { level })?;
             manifest.files.push(saved);
             warnings.extend(warning);
             Ok(())

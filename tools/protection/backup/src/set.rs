@@ -198,6 +198,10 @@ impl BackupSet {
         backup.files.iter().try_for_each(|file| self.check_file(file))
     }
 
+    pub(crate) fn is_marked_damaged(&self, backup: &Manifest) -> bool {
+        backup.exports().any(|export| self.damaged.contains(&export.file))
+    }
+
     pub(crate) fn check_file(&self, file: &SavedFile) -> Result<()> {
         if let Some(export) = file.chain.iter().find(|export| self.damaged.contains(&export.file)) {
             bail!("{} has failed its verification", escaped(self.directory.join(&export.file)));

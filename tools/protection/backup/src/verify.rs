@@ -15,6 +15,7 @@ use luna_client::snapshots::names::dir_of;
 use luna_inventory::jobs::Record;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 
 const VERIFIED_FILE: &str = ".verified";
@@ -152,8 +153,22 @@ pub fn record_damage(set: &BackupSet, backup: &Manifest, damage: &anyhow::Error)
 pub(crate) fn verify_export(set: &BackupSet, export: &Export, progress: &Progress) -> Result<()> {
     let path = set.directory.join(&export.file);
     ensure!(path.is_file(), "{} is missing", escaped(&path));
-    let found = luna_export::checksum_of(&path, progress).with_context(|| format!("cannot read {}", escaped(&path)))?;
+    judge(set, export, luna_export::checksum_of(&path, progress))
+}
+
+/// Fails unless the export is intact. `found` is the checksum of the file.
+fn judge(set: &BackupSet, export: &Export, found: io::Result<String>) -> Result<()> {
+    let path = set.directory.join(&export.file);
+    let found = found.with_context(|| format!("cannot read {}", escaped(&path)))?;
     let Some(expected) = &export.checksum else { return qemu_img::check(&path) };
     ensure!(found == *expected, "{} is damaged: its checksum is wrong", escaped(&path));
     Ok(())
+}
+
+/// Notes the result for each export of a chain that has been read to its end, and fails if one is not intact.
+pub(crate) fn judge_chain(set: &BackupSet, chain: &[Export], checksums: Vec<io::Result<String>>) -> Result<()> {
+    ensure!(checksums.len() == chain.len(), "the chain has other files than its manifest lists");
+    let results = chain.iter().zip(checksums).map(|(export, found)| (export, judge(set, export, found)));
+    let noted = Vec::from_iter(results.inspect(|(export, result)| note_result(set, export, result.is_ok())));
+    noted.into_iter().try_for_each(|(_, result)| result)
 }

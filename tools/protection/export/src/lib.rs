@@ -12,9 +12,12 @@ mod comparison;
 mod compression;
 mod geometry;
 mod header;
+mod layer;
+mod pass;
 mod ranges;
 mod reader;
 mod source;
+mod stream;
 mod target;
 mod writer;
 
@@ -23,7 +26,6 @@ use base::Base;
 pub use base::{Increment, Relation};
 pub use chain::{Chain, ChainFile, read_chain};
 use checksum::Summing;
-pub use checksum::checksum_of;
 pub use comparison::first_difference;
 pub use compression::Compression;
 use geometry::{Kind, MAX_IMAGE_BYTES, Survey};
@@ -38,12 +40,14 @@ use luna_client::snapshots::changes::Range;
 use luna_client::snapshots::chunks::{CHUNK_BYTES, Chunk, in_chunks, map_in_order};
 use luna_client::snapshots::content_filter::changed_runs;
 use luna_client::snapshots::names::dir_of;
-pub use reader::Reader;
+pub use pass::{Defect, Part, Pass};
+pub use reader::{Place, Reader};
 use source::{Ranges, Snapshot};
 use std::{
     io::BufWriter,
     path::{Path, PathBuf},
 };
+pub use stream::checksum_of;
 use target::Target;
 pub use target::TargetFull;
 use writer::Writer;

@@ -5,14 +5,14 @@ use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::mounts;
-use luna_client::progress::{self, Progress};
+use luna_client::progress;
 use luna_client::rights::PRIVATE_MODE;
 use luna_client::snapshots::attribute::{make, path_of};
-use luna_client::snapshots::chunks::{CHUNK_BYTES, Chunk, is_zero, map_in_order};
+use luna_client::snapshots::chunks::{Chunk, is_zero};
 use luna_client::snapshots::content_filter::{BaseContent, changed_runs};
 use luna_client::snapshots::source::Source;
 use luna_client::temporary::{Unfinished, hidden_name};
-use luna_export::Reader;
+use luna_export::{Part, Pass, Reader};
 use luna_format::attribute::MakeAction;
 use luna_format::{BLOCK_BYTES, BLOCK_U64};
 use rustix::fs::{FallocateFlags, Mode, OFlags};
@@ -33,17 +33,17 @@ pub(super) fn hidden_beside(path: &Path, mode: u32) -> Result<Unfinished> {
     Unfinished::create(path.with_file_name(hidden_name()), mode)?.context("another command has removed its temporary file; try again")
 }
 
-/// Returns a durable file beside `path`. It shares the blocks that `base` has at the same offsets.
-pub(super) fn write(export: &Path, saved: &SavedFile, path: &Path, base: Option<&Path>) -> Result<Unfinished> {
+/// Returns a durable file beside `path`, whose content the caller must judge by the pass. It shares the blocks that `base` has at the same offsets.
+pub(super) fn write(export: &Path, saved: &SavedFile, path: &Path, base: Option<&Path>) -> Result<(Unfinished, Pass)> {
     let warn = |error: &anyhow::Error| progress::warn(format!("{} is restored as a full copy: {}", escaped(path), one_line(error)));
     let (new, start) = match base.and_then(|base| clone_of(base, path).inspect_err(warn).ok()) {
         Some(clone) => (clone, Start::Clone),
         None => (hidden_beside(path, PRIVATE_MODE)?, Start::Empty),
     };
-    write_differences(&Reader::open(export)?, saved.size, &new.file, start)?;
+    let pass = write_differences(&Reader::open(export)?, saved.size, &new.file, start)?;
     new.file.set_len(saved.size)?;
     new.file.sync_all()?;
-    Ok(new)
+    Ok((new, pass))
 }
 
 fn clone_of(base: &Path, path: &Path) -> Result<Unfinished> {
@@ -73,36 +73,19 @@ fn open_for_concurrent_writes(file: &File) -> Result<File> {
 }
 
 /// A clone is compared instead of its base, which may change meanwhile.
-fn write_differences(reader: &Reader, size: u64, new: &File, start: Start) -> Result<()> {
+fn write_differences(reader: &Reader, size: u64, new: &File, start: Start) -> Result<Pass> {
     let size = size.checked_next_multiple_of(BLOCK_U64).context("its size is invalid")?;
     let file = open_for_concurrent_writes(new)?;
     file.set_len(size)?;
-    let mut areas = Vec::<Range<u64>>::new();
-    reader.for_each_data_range(|data| {
-        let chunks = (data.start - data.start % CHUNK_BYTES).min(size)..data.end.next_multiple_of(CHUNK_BYTES).min(size);
-        match areas.last_mut() {
-            Some(last) if last.end >= chunks.start => last.end = chunks.end,
-            _ => areas.push(chunks),
-        }
-    })?;
-    let mut hole_start = 0;
-    for area in &areas {
-        clear(&file, hole_start..area.start, start)?;
-        hole_start = area.end;
-    }
-    clear(&file, hole_start..size, start)?;
     let old_content = (start == Start::Clone).then_some(BaseContent { file: &file, size });
-    let progress = Progress::begin("restoring", areas.iter().map(|area| area.end - area.start).sum());
-    let update_chunk = |offset: u64| {
-        let chunk = Chunk::copy_of(&reader.read(offset..size.min(offset + CHUNK_BYTES))?);
-        let bytes = chunk.bytes();
-        for run in changed_runs(bytes, offset, old_content) {
-            write_sparse(&file, &bytes[run.clone()], offset + run.start as u64, start)?;
+    reader.read_once(size, |part| match part {
+        Part::Hole(range) => clear(&file, range, start),
+        Part::Data(offset, bytes) => {
+            let chunk = Chunk::copy_of(bytes);
+            let mut runs = changed_runs(chunk.bytes(), offset, old_content).into_iter();
+            runs.try_for_each(|run| write_sparse(&file, &chunk.bytes()[run.clone()], offset + run.start as u64, start))
         }
-        progress.advance(bytes.len() as u64);
-        Ok(())
-    };
-    map_in_order(areas.into_iter().flat_map(|area| area.step_by(CHUNK_BYTES as usize)).map(Ok), update_chunk, Ok)
+    })
 }
 
 fn write_sparse(file: &File, bytes: &[u8], mut offset: u64, start: Start) -> Result<()> {

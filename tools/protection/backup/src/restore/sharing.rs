@@ -1,6 +1,6 @@
 //! Plans a restore so that clones share their blocks again, and estimates the space that it takes.
 //!
-//! In the repository, each VM has all its data, so that no backup depends on another VM's. Clones are recognized by their content instead.
+//! A backup does not name the images from which its disks were cloned. Clones are recognized by their content instead.
 //! Each image is restored as a clone of the most similar one that is already there.
 //!
 //! Invariant: this only saves space. A clone is compared with its backup block by block, so a wrong guess cannot cause wrong content.
@@ -10,7 +10,7 @@ use super::destination::{Destination, nearest_existing};
 use super::sketch::{Position, Sample, Sketch};
 use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
-use luna_client::images::Policy;
+use luna_client::images::{Entry, Policy};
 use luna_client::progress::Progress;
 use luna_client::size::human;
 use luna_client::snapshots::names::dir_of;
@@ -28,6 +28,9 @@ const MAX_HOLDERS_PER_SAMPLE: usize = 16;
 const MIN_BASE_BYTES: u64 = 1 << 20;
 /// The space of a deleted file, such as that of an interrupted restore, is freed in the background.
 const FREEING_DELAY: Duration = Duration::from_secs(3);
+
+/// The hidden files that have been written so far, by the paths that they will get.
+pub(super) type Unpublished<'a> = BTreeMap<&'a Path, &'a Path>;
 
 /// How one file is written.
 #[derive(Debug)]
@@ -102,10 +105,14 @@ fn sketch_exports(choices: &[Choice], destination: &Destination, replaces: bool)
         }
     }
     exports.retain(|path, _| replaces || !path.exists());
+    let is_large = |image: &Entry| image.metadata().is_ok_and(|about| about.len() >= MIN_BASE_BYTES);
+    let has_possible_base = exports.values().filter(|(_, size)| *size >= MIN_BASE_BYTES).count() > 1
+        || Policy::Schedule.walk(&destination.path).flatten().any(|image| is_large(&image));
+    let takes_samples = destination.volume.is_some() && has_possible_base;
     let progress = Progress::begin("examining", exports.len() as u64);
     let sketch = |(path, (top, size)): (PathBuf, (PathBuf, u64))| {
         progress.advance(1);
-        Some((path, Sketch::of_export(&top, size).ok()?))
+        Some((path, Sketch::of_export(&top, size, takes_samples).ok()?))
     };
     concurrent::map(exports, sketch).into_iter().flatten().collect()
 }
@@ -152,9 +159,6 @@ impl Sharing {
         // The VMs that need files of others come last, so that each disk gets the content of its own backup.
         choices.sort_by_key(count_dependencies);
         let mut sketches = sketch_exports(choices, destination, replaces);
-        if destination.volume.is_none() {
-            sketches.values_mut().for_each(|sketch| sketch.samples.clear());
-        }
         put_templates_first(choices, destination, &sketches);
         let mut bases = idle_images(destination, &sketches);
         let mut sharing = Self::default();
@@ -169,20 +173,24 @@ impl Sharing {
     }
 
     /// The image of which a file is to be a clone. If the restore of a template has failed, one of its clones takes its place.
-    pub(super) fn base_of(&self, path: &Path) -> Option<&Path> {
+    fn base_of<'a>(&'a self, path: &Path, unpublished: &Unpublished<'a>) -> Option<&'a Path> {
         let planned = self.files.get(path)?.base.as_deref()?;
         let siblings = self.files.iter().filter(|(_, plan)| plan.base.as_deref() == Some(planned)).map(|(sibling, _)| sibling.as_path());
         [planned]
             .into_iter()
             .chain(siblings)
+            .map(|base| unpublished.get(base).copied().unwrap_or(base))
             .find(|base| base.is_file())
-            .or_else(|| self.base_of(Some(planned).filter(|base| *base != path)?))
+            .or_else(|| self.base_of(Some(planned).filter(|base| *base != path)?, unpublished))
     }
 
-    /// Guests and other failures may have taken the space since the restore began.
-    pub(super) fn require_space_for(&self, path: &Path) -> Result<()> {
-        let Some(plan) = self.files.get(path) else { return Ok(()) };
-        require_free(dir_of(path), if self.base_of(path).is_some() { plan.needed_bytes } else { plan.data_bytes }, FREEING_DELAY)
+    /// The base of a file, if it has one. Guests and other failures may have taken the space since the restore began, so that is checked again.
+    pub(super) fn prepare<'a>(&'a self, path: &Path, unpublished: &Unpublished<'a>, checks_space: bool) -> Result<Option<&'a Path>> {
+        let base = self.base_of(path, unpublished);
+        if let Some(plan) = self.files.get(path).filter(|_| checks_space) {
+            require_free(dir_of(path), if base.is_some() { plan.needed_bytes } else { plan.data_bytes }, FREEING_DELAY)?;
+        }
+        Ok(base)
     }
 
     /// The space for the files at and below a path.

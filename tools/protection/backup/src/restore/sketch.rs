@@ -7,8 +7,8 @@ use anyhow::Result;
 use luna_client::concurrent;
 use luna_client::snapshots::chunks::{Chunk, is_zero, open_direct};
 use luna_export::Reader;
-use luna_format::BLOCK_U64;
-use std::collections::{BTreeSet, BinaryHeap};
+use luna_format::{BLOCK_BYTES, BLOCK_U64};
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 use std::path::Path;
 
@@ -47,9 +47,9 @@ pub(super) struct Sketch {
 }
 
 impl Sketch {
-    fn read(positions: &[Position], size: u64, read_block: impl Fn(u64) -> Result<Vec<u8>> + Sync) -> Result<Self> {
+    fn read(positions: &[Position], size: u64, read_block: impl Fn(&Position) -> Result<Vec<u8>> + Sync) -> Result<Self> {
         let sample = |position: &Position| -> Result<Option<Sample>> {
-            let block = read_block(position.offset)?;
+            let block = read_block(position)?;
             let mut hasher = DefaultHasher::new();
             hasher.write(&block);
             Ok((!is_zero(&block)).then(|| Sample { position: *position, content_hash: hasher.finish() }))
@@ -59,22 +59,31 @@ impl Sketch {
         Ok(Self { samples, max_rank: positions.get(MAX_SAMPLES - 1).map_or(u64::MAX, |last| last.rank), ..Self::default() })
     }
 
-    pub(super) fn of_export(top: &Path, size: u64) -> Result<Self> {
+    /// Without `takes_samples`, it reads only the tables.
+    pub(super) fn of_export(top: &Path, size: u64, takes_samples: bool) -> Result<Self> {
         let reader = Reader::open(top)?;
-        let mut lowest = BinaryHeap::new();
+        let mut lowest = BTreeMap::new();
         let mut data_bytes = 0;
-        reader.for_each_data_range(|range| {
+        reader.for_each_data_range(|range, place| {
             data_bytes += range.end - range.start;
             let positions = (range.start / UNIT_BYTES..range.end.div_ceil(UNIT_BYTES)).map(Position::in_unit);
-            for position in positions.filter(|position| range.contains(&position.offset)) {
-                if lowest.len() < MAX_SAMPLES {
-                    lowest.push(position);
-                } else if let Some(mut highest) = lowest.peek_mut().filter(|highest| **highest > position) {
-                    *highest = position;
+            for position in
+                positions.filter(|position| takes_samples && range.start <= position.offset && position.offset + BLOCK_U64 <= range.end)
+            {
+                if lowest.len() < MAX_SAMPLES || lowest.last_key_value().is_some_and(|(highest, _)| *highest > position) {
+                    lowest.insert(position, place);
+                }
+                if lowest.len() > MAX_SAMPLES {
+                    lowest.pop_last();
                 }
             }
+            Ok(())
         })?;
-        Ok(Self { data_bytes, ..Self::read(&lowest.into_sorted_vec(), size, |offset| reader.read(offset..offset + BLOCK_U64))? })
+        let read_block = |position: &Position| {
+            let mut block = vec![0; BLOCK_BYTES];
+            reader.read_into(position.offset, lowest[position], &mut block).map(|()| block)
+        };
+        Ok(Self { data_bytes, ..Self::read(&Vec::from_iter(lowest.keys().copied()), size, read_block)? })
     }
 
     /// Samples an image on the volume only where others have been sampled, because listing its extents could take minutes.
@@ -82,7 +91,7 @@ impl Sketch {
         let file = open_direct(path)?;
         let size = file.metadata()?.len();
         let positions: Vec<_> = wanted.iter().copied().filter(|position| position.offset < size).take(MAX_SAMPLES).collect();
-        Self::read(&positions, size, |offset| Ok(Chunk::read(&file, offset, BLOCK_U64)?.bytes().to_vec()))
+        Self::read(&positions, size, |position| Ok(Chunk::read(&file, position.offset, BLOCK_U64)?.bytes().to_vec()))
     }
 
     /// How much of this image equals one with which it has so many samples in common.

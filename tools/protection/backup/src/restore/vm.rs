@@ -4,14 +4,15 @@
 //! - No content is lost. A file is replaced only on request, and only after a snapshot of it is durable.
 //! - A file that already has the content of the backup is accepted, so a restore can be repeated, and overlays get one backing file.
 //! - If a file changes after it was compared, the restore fails before it replaces any.
-//! - The checksums are verified first. A new file gets its name when it is complete and durable, and existing ones change only when all are.
+//! - A new file gets its name when it is complete and durable, and its checksums have matched. Existing ones change only when all are.
+//! - A damaged backup changes nothing, unless its damage is accepted.
 
 use super::choice::Choice;
 use super::destination::Destination;
 use super::marks::Marks;
 use super::sharing::Sharing;
 use super::{content, finished};
-use crate::manifest::{Manifest, SavedFile};
+use crate::manifest::SavedFile;
 use crate::{qemu_img, verify};
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
@@ -26,6 +27,7 @@ use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::rollback::{keep_content, roll_back};
 use luna_client::snapshots::users::require_unused;
 use luna_client::temporary::Unfinished;
+use luna_export::{Defect, Pass};
 use luna_format::attribute::MakeAction;
 use luna_guests::recovery::{Outcome, Recovery, RestoredFile, Site, Stamps};
 use luna_inventory::kubernetes::require_not_moved;
@@ -154,26 +156,24 @@ impl VmRestore<'_> {
     }
 
     pub(super) fn run(&self) -> Result<RestoredVm> {
-        let Choice { set, backup } = self.choice;
+        let backup = &self.choice.backup;
         let mut stamps = Stamps::take(backup.files.iter().map(|file| self.destination.path.join(&file.path)));
         let presences = self.compare()?;
         let marks = self.marks();
         let was_begun = marks.unfinished().is_some();
         let (mut recovery, mut restored) = self.plan(&presences, was_begun)?;
-        let files = backup.files.iter().zip(&restored).filter(|(_, target)| target.is_written()).map(|(file, _)| file.clone()).collect();
-        let written = Manifest { files, ..backup.clone() };
-        if let Some(Err(error)) = verify::verify(set, std::slice::from_ref(&written), &mut verify::IntactTemplates::default())?.pop() {
-            self.accept_damage(&error)?;
-        }
+        let written = Vec::from_iter(backup.files.iter().zip(&restored).filter(|(_, target)| target.is_written()).map(|(file, _)| file));
+        let paths = Vec::from_iter(written.iter().map(|file| self.destination.path.join(&file.path)));
+        let new_directories = BTreeSet::from_iter(paths.iter().flat_map(|path| path.ancestors().skip(1)).filter(|above| !above.exists()));
         if self.site.request.kind == Kind::Copy && self.destination.volume.is_some() {
             test_copies::mark(&self.destination.path)?;
         }
-        written.files.iter().try_for_each(|file| self.destination.create_directories(backup, &file.path))?;
+        written.iter().try_for_each(|file| self.destination.create_directories(backup, &file.path))?;
         // New disks under the old definition or firmware state are no state of the guest either.
         let reconfigured = backup.files.iter().filter(|file| {
             !recovery.plan.steps.is_empty() && !self.choice.is_borrowed(file) && recovery.is_disk(&self.destination.path.join(&file.path))
         });
-        let marked: Vec<&str> = written.files.iter().chain(reconfigured.take(1)).map(|file| file.path.as_str()).collect();
+        let marked: Vec<&str> = written.iter().copied().chain(reconfigured.take(1)).map(|file| file.path.as_str()).collect();
         // The guest may be started, hibernated or changed during the hours of copying.
         let confirm = |stamps: &Stamps| {
             let (confirmed, _) = self.plan(&presences, was_begun)?;
@@ -191,6 +191,7 @@ impl VmRestore<'_> {
             }
             // The first error is the one to report.
             let _ = marks.clear(&BTreeSet::new());
+            new_directories.iter().rev().for_each(|directory| drop(std::fs::remove_dir(directory)));
             return Err(error);
         }
         let outcome = recovery.finish().context("its files are back, but it is not ready to start until you run the command again")?;
@@ -208,23 +209,60 @@ impl VmRestore<'_> {
         Ok(self.report(restored, outcome))
     }
 
+    /// Writes the first of the files that has no hidden one yet.
+    fn write_next(&self, files: &[(&SavedFile, &mut RestoredFile)], hidden: &[Unfinished]) -> Result<(Unfinished, Pass)> {
+        let (file, target) = &files[hidden.len()];
+        let unpublished = files.iter().zip(hidden).map(|((_, earlier), new)| (earlier.path.as_path(), new.path())).collect();
+        let base = self.sharing.prepare(&target.path, &unpublished, self.destination.volume.is_some() && !self.options.ignores_space)?;
+        content::write(&self.choice.set.top_of(file), file, &target.path, base)
+            .with_context(|| format!("cannot restore {}", escaped(&target.path)))
+    }
+
+    /// Fails if the pass has found damage that is not accepted.
+    fn judge(&self, file: &SavedFile, pass: Pass) -> Result<()> {
+        let verdict = verify::judge_chain(&self.choice.set, &file.chain, pass.checksums);
+        if let Err(damage) = &verdict {
+            // If the job is running, its next check finds the mark.
+            let _ = verify::record_damage(&self.choice.set, &self.choice.backup, damage);
+            self.accept_damage(damage)?;
+        }
+        match pass.defect {
+            Some(Defect::Data(cause)) if verdict.is_err() => {
+                progress::warn(format!("{}; that part is restored as zeros", one_line(&cause)))
+            }
+            Some(Defect::Data(cause) | Defect::Table(cause)) => return Err(cause),
+            None => {}
+        }
+        Ok(())
+    }
+
     /// `confirm` is called before the first file is replaced, and names the snapshots of the old content.
     fn write(&self, restored: &mut [RestoredFile], stamps: &mut Stamps, confirm: impl FnOnce(&Stamps) -> Result<String>) -> Result<()> {
-        let Choice { set, backup } = self.choice;
-        let mut replacements = Vec::new();
-        for (file, target) in backup.files.iter().zip(restored).filter(|(_, target)| target.is_written()) {
-            let context = format!("cannot restore {}", escaped(&target.path));
-            if self.destination.volume.is_some() && !self.options.ignores_space {
-                self.sharing.require_space_for(&target.path)?;
+        let backup = &self.choice.backup;
+        let files = Vec::from_iter(backup.files.iter().zip(restored).filter(|(_, target)| target.is_written()));
+        let mut hidden = Vec::new();
+        let mut writing = Ok(());
+        while writing.is_ok() && hidden.len() < files.len() {
+            match self.write_next(&files, &hidden) {
+                Ok((new, pass)) => {
+                    self.judge(files[hidden.len()].0, pass)?;
+                    hidden.push(new);
+                }
+                // The next attempt need not write the finished files again.
+                Err(error) => writing = Err(error),
             }
-            let new = content::write(&set.top_of(file), file, &target.path, self.sharing.base_of(&target.path)).context(context.clone())?;
+        }
+        let mut replacements = Vec::new();
+        for (new, (file, target)) in hidden.into_iter().zip(files) {
+            let context = format!("cannot restore {}", escaped(&target.path));
             if target.created {
                 publish(new, file, &backup.rights_of(file), &target.path).context(context)?;
                 stamps.renew(&target.path);
-            } else {
+            } else if writing.is_ok() {
                 replacements.push((snapshot_of(&new).context(context)?, file, target));
             }
         }
+        writing?;
         let occasion = confirm(stamps)?;
         for (snapshot, file, target) in replacements {
             target.kept_as = Some(keep_content(&target.path, &occasion)?);
