@@ -155,6 +155,34 @@ fn a_backed_up_vm_shows_its_space_and_its_deletion_ends_only_its_own_alarm() -> 
 }
 
 #[test]
+fn the_snapshot_of_the_newest_backup_is_offered_for_a_rollback() -> Result {
+    let lab = Lab::new("by-name-backup", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    define_web(&lab, &host)?;
+    ok(&host, "protect VOLUME/images --backup SHARE --run")?;
+    let (web, data) = (lab.path("images/web.raw"), lab.path("images/data.raw"));
+    let saved = (fs::read(&web)?, fs::read(&data)?, web.metadata()?.permissions());
+    scribble(&web, 0, 4096, 7)?;
+    fs::remove_file(&data)?;
+    host.define("web", "", &[disk("vda", "raw", "VOLUME/images/web.raw")])?;
+
+    let advice = host.run("vm restore SHARE web --replace --dry-run")?.ok("a dry run")?.err;
+    let command = advice.lines().find_map(|line| line.split_once("at once: luna ")).with_context(|| advice.clone())?.1;
+    let name = command.rsplit(' ').next().unwrap_or_default();
+    ensure!(ok(&host, "vm list VOLUME web")?.contains(name));
+    refuses(&host, "vm rollback VOLUME web", "no snapshot")?;
+    ok(&host, command)?;
+    ensure!((fs::read(&web)?, fs::read(&data)?, web.metadata()?.permissions()) == saved);
+    ensure!(fs::read_to_string(host.root.join("etc/libvirt/qemu/web.xml"))?.contains("data.raw"), "the definition has stayed");
+
+    ok(&host, "protect VOLUME/images --now")?;
+    let list = ok(&host, "vm list VOLUME web")?;
+    ensure!(!list.contains(name) && list.contains("backup.00002-"), "{list}");
+    refuses(&host, command, "no snapshot")?;
+    lab.finish()
+}
+
+#[test]
 fn a_guest_of_proxmox_ve_is_left_to_its_own_commands() -> Result {
     let lab = Lab::new("by-name-proxmox", 1)?;
     let host = Platform::new(&lab, "host")?;

@@ -28,6 +28,7 @@ use luna_client::{daemon, paste, progress};
 use luna_control::release::Upgrade;
 use luna_export::{Compression, TargetFull};
 use luna_guests::owners::{Kind, Sighting, identify_vm};
+use luna_guests::recovery::BackupSnapshot;
 use luna_inventory::jobs::{Coverage, Disk, Filling, Job, JobKind, JobStore, Record};
 use luna_inventory::vm_files::{Role, VmFiles};
 use luna_inventory::vms::{GuestNumber, Inventory};
@@ -216,6 +217,11 @@ impl Backup<'_> {
         snapshots::delete(&working_directory, |backup| set.backups.last().is_none_or(|newest| newest.name != backup))?;
         let saved = snapshots::take(&working_directory, &name, &self.paths).and_then(|vm| {
             let manifest = self.with_owner(set, record, &vm, manifest)?;
+            if vm.definition.is_some() {
+                let files = vm.files.iter().enumerate().map(|(index, file)| (file, snapshots::path_of(&working_directory, &name, index)));
+                // Without this, a rollback merely does not offer them.
+                let _ = BackupSnapshot::record(self.store, &self.paths[0], &name, files);
+            }
             self.save_or_make_room(set, &vm, manifest)
         });
         let released = snapshots::delete(&working_directory, |backup| (backup == name) != saved.is_ok());

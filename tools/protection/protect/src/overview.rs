@@ -12,6 +12,7 @@ use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::names::{dir_of, image_of, name_of, possible_images};
 use luna_client::snapshots::users;
 use luna_client::{concurrent, daemon, paste};
+use luna_guests::recovery::BackupSnapshot;
 use luna_inventory::disks::{SpaceReader, freed_together};
 use luna_inventory::jobs::{JobStore, Record};
 use luna_inventory::vms::selection::{Candidate, Reach, VmSelector};
@@ -118,7 +119,16 @@ impl Overview {
         let volume = Volume::read(store)?;
         let vms = volume.describe(vec![reports.swap_remove(index)])?;
         let images = volume.images_with_snapshots(&store.absolute(&vms[0].vm));
-        Ok(Self { snapshots: Some(snapshots_of(&volume, &images)), vms, ..Self::default() })
+        let mut snapshots = snapshots_of(&volume, &images);
+        for BackupSnapshot { name, time_ms, images } in BackupSnapshot::all_of(store, &store.absolute(&vms[0].vm))? {
+            snapshots.push(VmSnapshot {
+                name,
+                taken_ms: time_ms,
+                disks: images.iter().map(|image| image.to_string_lossy().into_owned()).collect(),
+            });
+        }
+        snapshots.sort_by_key(|snapshot| snapshot.taken_ms);
+        Ok(Self { snapshots: Some(snapshots), vms, ..Self::default() })
     }
 }
 
@@ -157,9 +167,7 @@ fn snapshots_of(volume: &Volume<'_>, images: &[PathBuf]) -> Vec<VmSnapshot> {
             }
         }
     }
-    let mut snapshots = Vec::from_iter(by_name.into_values());
-    snapshots.sort_by_key(|snapshot| snapshot.taken_ms);
-    snapshots
+    by_name.into_values().collect()
 }
 
 /// All VMs of a volume, because one in any directory may use a file.

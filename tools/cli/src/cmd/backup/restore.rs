@@ -114,6 +114,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<()> {
     };
     let restore = Restore::plan(&catalog, choices, &destination, options)?;
     restore.announce_source();
+    restore.mention_rollback();
     restore.require_space()?;
     if args.dry_run || restore.choices.len() > 1 {
         progress::notice(format!("the restore needs about {} of space in {}", human(restore.total_bytes()), escaped(&destination.path)));

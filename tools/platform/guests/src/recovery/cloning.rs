@@ -129,7 +129,7 @@ impl<'a> Original<'a> {
             self.state = instant.versions.iter().map(read).collect::<Result<_>>()?;
             self.description = instant.description.clone();
             for origin in instant.snapshots.keys() {
-                self.contents.insert(origin.clone(), snapshot_path(&instant.moves.locate(&store.root, origin), &snapshot.name));
+                self.contents.insert(origin.clone(), instant.snapshot_of(&store.root, origin));
             }
             for origin in instant.backing_files.keys() {
                 self.contents.insert(origin.clone(), instant.moves.locate(&store.root, origin));

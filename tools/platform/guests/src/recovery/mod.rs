@@ -9,6 +9,7 @@
 
 mod adaptation;
 mod applying;
+mod backup_snapshots;
 mod cloning;
 mod configuration;
 mod copy;
@@ -29,6 +30,7 @@ mod stamps;
 mod stored;
 mod stored_state;
 
+pub use backup_snapshots::BackupSnapshot;
 pub use cloning::{Cloned, Original};
 pub use copy::{CopiedFile, VmCopy};
 pub use deleting::{Deletion, KeptFile};

@@ -18,7 +18,6 @@ use luna_client::progress;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::changes::is_unchanged;
 use luna_client::snapshots::create::time_as_name;
-use luna_client::snapshots::names::snapshot_path;
 use luna_client::snapshots::new_file::{NewFile, NewKind, make_durable};
 use luna_client::snapshots::rollback::{self, keep_content};
 use luna_client::snapshots::source::Source;
@@ -81,7 +80,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
     marks.dedup();
     let begun = marks.iter().find_map(|path| Mark::read(path)).map(|mark| mark.backup);
     let snapshot = choose(&snapshots, at.or(begun.as_deref())).ok_or_else(|| not_found(&rollback.store, source, at))?;
-    snapshot.images.iter().try_for_each(|image| lost_writes::require_none(&snapshot_path(image, &snapshot.name)))?;
+    snapshot.images.iter().try_for_each(|image| lost_writes::require_none(&snapshot.file_of(&rollback.store.root, image)))?;
     let stamps = Stamps::take(snapshot.images.clone());
     let mut copy = rollback.copy_of(snapshot)?;
     if snapshot.instant.is_none() {
@@ -108,7 +107,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
         file.kept_as = Some(keep_content(&file.path, &occasion)?);
     }
     rollback.set_marks(snapshot)?;
-    let outcome = files.iter().try_for_each(|file| write(file, &snapshot.name)).and_then(|()| recovery.finish());
+    let outcome = files.iter().try_for_each(|file| write(&rollback.store.root, file, snapshot)).and_then(|()| recovery.finish());
     let outcome = outcome.context("do not start it until you have removed the cause, and have run the command again")?;
     for mark in marks.iter().filter(|mark| mark.exists()) {
         std::fs::remove_file(mark)?;
@@ -117,10 +116,13 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
     Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome, has_only_disks })
 }
 
-fn write(file: &RestoredFile, name: &str) -> Result<()> {
-    let path = snapshot_path(&file.path, name);
+fn write(root: &Path, file: &RestoredFile, of_vm: &VmSnapshot) -> Result<()> {
+    let path = of_vm.file_of(root, &file.path);
     let snapshot = Source::open(&path)?;
-    if file.replaced {
+    if file.replaced && of_vm.belongs_to_backup() {
+        // That snapshot is private, whoever could read the image. As in a restore, the image keeps its rights.
+        rollback::roll_back(&file.path, &path, &snapshot.token()?)?;
+    } else if file.replaced {
         rollback::roll_back_to(&file.path, &snapshot)?;
     } else if file.created {
         let mut new = NewFile::create(NewKind::Clone, &snapshot, file.path.clone())?;
@@ -155,7 +157,7 @@ impl Rollback<'_> {
         let root = &self.store.root;
         snapshot.instant.iter().try_for_each(|instant| require_intact(self.site, root, instant))?;
         let mut copy = StoredCopy::default();
-        let last_change = || changed(&snapshot_path(snapshot.images.first()?, &snapshot.name)).and_then(unix_ms);
+        let last_change = || changed(&snapshot.file_of(root, snapshot.images.first()?)).and_then(unix_ms);
         copy.taken_ms = snapshot.instant.as_ref().map(|instant| instant.time_ms).or(snapshot.time_ms).or_else(last_change);
         let images = match snapshot.instant.as_ref().filter(|instant| !instant.images.is_empty()) {
             Some(instant) => instant.images.iter().copied().collect(),
@@ -171,7 +173,7 @@ impl Rollback<'_> {
             None => snapshot.images.iter().map(|image| image.strip_prefix(root)).collect::<Result<_, _>>()?,
         };
         for (image, origin) in snapshot.images.iter().zip(origins) {
-            let path = snapshot_path(image, &snapshot.name);
+            let path = snapshot.file_of(root, image);
             let presence = match image.symlink_metadata() {
                 Err(_) => Presence::Absent,
                 Ok(found) if !found.is_file() => bail!("{} is no longer a regular file; move it away", escaped(image)),
@@ -193,7 +195,7 @@ impl Rollback<'_> {
                 snapshot.name
             ));
             let known = self.site.find(present)?;
-            copy.time = snapshot.images.first().and_then(|image| changed(&snapshot_path(image, &snapshot.name)));
+            copy.time = snapshot.images.first().and_then(|image| changed(&snapshot.file_of(root, image)));
             let (guest, state) = match known.and_then(|known| describe(self.site, &known)) {
                 Some(described) => described,
                 None => (present.clone(), present_state(self.site, &self.store, present)?),

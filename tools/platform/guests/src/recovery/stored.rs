@@ -89,17 +89,19 @@ impl StoredCopy {
 
 /// Ties the saved definition and firmware state of a guest to the snapshots `IMAGE@NAME` that have just been taken of its images.
 pub fn record_snapshot(store: &JobStore, guest: &Description, name: &str, images: &[PathBuf]) -> Result<()> {
-    let record = || {
-        let instant = Instant::new(&store.root, name, guest, images)?;
-        let _lock = lock(store)?;
-        let history = History::read(Directory::of(store, guest))?;
-        match stored_state(store, &history, guest) {
-            // Only an earlier release has saved this guest so far.
-            Err(_) if history.current(DEFINITION_SUFFIX)?.is_none() => Ok(()),
-            state => history.add_instant(&store.root, instant, &state?),
-        }
-    };
-    record().with_context(|| format!("the snapshot {} lacks the definition and the firmware state", escaped(name)))
+    Instant::new(&store.root, name, guest, images)
+        .and_then(|instant| record(store, guest, instant))
+        .with_context(|| format!("the snapshot {} lacks the definition and the firmware state", escaped(name)))
+}
+
+pub(super) fn record(store: &JobStore, guest: &Description, instant: Instant) -> Result<()> {
+    let _lock = lock(store)?;
+    let history = History::read(Directory::of(store, guest))?;
+    match stored_state(store, &history, guest) {
+        // Only an earlier release has saved this guest so far.
+        Err(_) if history.current(DEFINITION_SUFFIX)?.is_none() => Ok(()),
+        state => history.add_instant(&store.root, instant, &state?),
+    }
 }
 
 /// What the service would save now, if this host has the current definition of a guest. Its saved description may be minutes old.

@@ -28,6 +28,9 @@ pub(crate) struct Instant {
     pub(crate) versions: BTreeMap<String, String>,
     /// The identity of each image's snapshot. A later snapshot may get the same name.
     pub(crate) snapshots: BTreeMap<PathBuf, FileId>,
+    /// The paths of the snapshots that a backup keeps, which are not named after their images. Release 0.7.0 takes those for lost.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) kept_for_backup: BTreeMap<PathBuf, PathBuf>,
     /// The identities of the images themselves. Release 0.5.0 does not record them.
     #[serde(default)]
     pub(crate) images: BTreeSet<FileId>,
@@ -56,8 +59,20 @@ fn files_of(guest: &Description) -> impl Iterator<Item = &PathBuf> {
 impl Instant {
     /// For snapshots that exist already. `images` are absolute.
     pub(crate) fn new(root: &Path, name: &str, description: &Description, images: &[PathBuf]) -> Result<Self> {
-        let identify = |image: &PathBuf| Ok((image.strip_prefix(root)?.to_owned(), FileId::of(&snapshot_path(image, name))?));
-        let snapshots = images.iter().map(identify).collect::<Result<BTreeMap<_, _>>>()?;
+        Self::with_snapshots(root, name, description, &images.iter().map(|image| (image.clone(), snapshot_path(image, name))).collect())
+    }
+
+    /// `files` has the snapshot of each image.
+    pub(crate) fn with_snapshots(root: &Path, name: &str, description: &Description, files: &BTreeMap<PathBuf, PathBuf>) -> Result<Self> {
+        let mut snapshots = BTreeMap::new();
+        let mut kept_for_backup = BTreeMap::new();
+        for (image, snapshot) in files {
+            let origin = image.strip_prefix(root)?.to_owned();
+            if *snapshot != snapshot_path(image, name) {
+                kept_for_backup.insert(origin.clone(), snapshot.strip_prefix(root)?.to_owned());
+            }
+            snapshots.insert(origin, FileId::of(snapshot)?);
+        }
         let chains = description.disks.iter().filter_map(|disk| disk.layers.split_first());
         let lower = chains.filter(|(top, _)| snapshots.contains_key(&top.path)).flat_map(|(_, lower)| lower).map(|layer| &layer.path);
         let date = |path: &PathBuf| Some((path.clone(), crate::host::modified(&root.join(path))?));
@@ -70,7 +85,8 @@ impl Instant {
             description,
             versions: BTreeMap::new(),
             snapshots,
-            images: images.iter().filter_map(|image| FileId::of(image).ok()).collect(),
+            kept_for_backup,
+            images: files.keys().filter_map(|image| FileId::of(image).ok()).collect(),
             backing_files,
             moves: Moves::default(),
         })
@@ -79,7 +95,7 @@ impl Instant {
     /// Looks for the snapshots that have left their paths beside the files that the guest has at `present`.
     pub(crate) fn follow_moves(&mut self, root: &Path, present: &Description) {
         let mut moves = BTreeMap::new();
-        for (image, id) in &self.snapshots {
+        for (image, id) in self.snapshots.iter().filter(|(image, _)| !self.kept_for_backup.contains_key(*image)) {
             let has_snapshot = |path: &PathBuf| FileId::of(&snapshot_path(&root.join(path), &self.name)).is_ok_and(|found| found == *id);
             if !has_snapshot(image) {
                 let file_name = image.file_name().unwrap_or_default();
@@ -97,14 +113,19 @@ impl Instant {
         self.moves = Moves(moves);
     }
 
+    /// The absolute path of the snapshot of the image that was at `origin`.
+    pub(crate) fn snapshot_of(&self, root: &Path, origin: &Path) -> PathBuf {
+        self.kept_for_backup.get(origin).map_or_else(|| snapshot_path(&self.moves.locate(root, origin), &self.name), |path| root.join(path))
+    }
+
     /// The snapshots that have been deleted or replaced.
     pub(crate) fn lost_snapshots(&self, root: &Path) -> Vec<PathBuf> {
-        let paths = self.snapshots.iter().map(|(image, id)| (snapshot_path(&self.moves.locate(root, image), &self.name), id));
+        let paths = self.snapshots.iter().map(|(image, id)| (self.snapshot_of(root, image), id));
         paths.filter(|(path, id)| FileId::of(path).ok().as_ref() != Some(id)).map(|(path, _)| path).collect()
     }
 
     fn has_expired(&self, root: &Path) -> bool {
-        self.snapshots.keys().all(|image| matches!(snapshot_path(&self.moves.locate(root, image), &self.name).try_exists(), Ok(false)))
+        self.snapshots.keys().all(|image| matches!(self.snapshot_of(root, image).try_exists(), Ok(false)))
     }
 }
 

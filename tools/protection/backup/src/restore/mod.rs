@@ -24,10 +24,10 @@ use choice::Choice;
 use destination::Destination;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::progress;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::new_file::remove_left;
-use luna_guests::recovery::{Site, register_restored};
+use luna_client::{paste, progress};
+use luna_guests::recovery::{BackupSnapshot, Site, register_restored};
 use luna_recovery::{Kind, Request};
 use marks::Marks;
 use sharing::Sharing;
@@ -146,6 +146,20 @@ impl<'a> Restore<'a> {
         let own = self.destination.volume.as_ref();
         if let Some(volume) = self.source_volume().filter(|volume| own.is_some_and(|own| own.uuid != *volume)) {
             progress::notice(format!("using the backups of the volume {volume} ({})", self.catalog.describe(volume)));
+        }
+    }
+
+    /// Names the faster way, if the volume still has the snapshot of the only backup. The restore itself must deliver the bytes of the share.
+    pub fn mention_rollback(&self) {
+        let (Some(store), [Choice { set, backup }], None) = (self.destination.in_place(), &self.choices[..], &self.original) else {
+            return;
+        };
+        let name = BackupSnapshot::name_for(&backup.name);
+        if BackupSnapshot::all_of(store, &store.absolute(&set.source)).is_ok_and(|all| all.iter().any(|snapshot| snapshot.name == name)) {
+            let (root, vm) = (paste::path(&store.root), paste::word(&format!("./{}", set.source)));
+            progress::notice(format!(
+                "if you trust the volume, this brings the same state back at once: luna vm rollback {root} {vm} --at {name}"
+            ));
         }
     }
 
