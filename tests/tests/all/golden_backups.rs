@@ -113,6 +113,24 @@ fn replicas_and_exports_of_earlier_releases_are_restored_and_continued() -> Resu
 }
 
 #[test]
+fn differential_backups_on_a_shared_template_are_restored() -> Result {
+    let scratch = tempfile::tempdir()?;
+    let backups = Backups { dir: scratch.path().to_owned() };
+    run_in(&backups.dir, "tar", &[Path::new("-xf"), &tree().join("tests/golden/templates/0.8.0.tar.xz")])?;
+    let list = backups.json(&["backup", "verify", "repository"])?;
+    let list = list.as_array().context("no list")?;
+    ensure!(list.len() == 18 && list.iter().filter(|backup| backup["differential"] == true).count() == 2, "{list:?}");
+    for (index, backup) in list.iter().enumerate() {
+        let [vm, name] = ["vm", "backup"].map(|key| backup[key].as_str().unwrap_or_default());
+        let into = format!("restored-{index}");
+        backups.run(&["backup", "restore", "repository", vm, "--at", name, "--into", &into])?;
+        let expected = format!("../expected/{}", name[..5].parse::<u32>()?);
+        run_in(&backups.dir.join(into), "sha256sum", &["--check", "--ignore-missing", &expected])?;
+    }
+    Ok(())
+}
+
+#[test]
 fn the_previous_release_has_golden_volumes_and_backups() -> Result {
     let commit = fs::read_to_string(tree().join("tests/previous-release"))?;
     for dir in ["tests/golden/releases", "tests/golden/backups", "tests/golden/protection", "tests/golden/ha"] {

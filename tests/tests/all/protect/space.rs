@@ -173,6 +173,7 @@ fn weeks_begin_with_a_differential_backup_and_a_wrong_one_does_not_outlast_a_mon
         } else {
             '.'
         });
+        ensure!(output.out.contains("differential backup") == kinds.ends_with('D'), "day {day}: {output:?}");
         ensure!(output.err.contains("differed from its intact backup") == (day == 28), "day {day}: {output:?}");
         if !(21..28).contains(&day) {
             compare(&export_of(&newest), &disk).with_context(|| format!("day {day}"))?;

@@ -253,6 +253,15 @@ impl Manifest {
         self.files.iter().all(|file| file.chain.len() == file.base().len())
     }
 
+    /// `full`, `differential` or `incremental`.
+    pub fn kind(&self) -> &'static str {
+        match (self.is_full(), self.begins_cycle()) {
+            (true, _) => "full",
+            (false, true) => "differential",
+            (false, false) => "incremental",
+        }
+    }
+
     /// Whether it needs no earlier backup but a full one. That makes it a full or a differential backup.
     pub fn begins_cycle(&self) -> bool {
         self.files.iter().all(|file| file.cycle_length() == 1)

@@ -43,6 +43,8 @@ struct Row<'a> {
     verified_ms: Option<i64>,
     full: bool,
     differential: bool,
+    #[serde(skip)]
+    kind: &'static str,
     held: bool,
     retained_as: Vec<&'static str>,
     #[serde(skip)]
@@ -88,6 +90,7 @@ impl<'a> Row<'a> {
             time_ms: backup.time_ms,
             full: backup.is_full(),
             differential: !backup.is_full() && backup.begins_cycle(),
+            kind: backup.kind(),
             held: luna_backup::holds::is_held(set, backup),
             retained_as: long_term_marks(set).iter().filter(|(name, _)| *name == backup.name).map(|(_, period)| period.name()).collect(),
             is_being_restored: luna_backup::holds::is_held_by_restore(set, backup),
@@ -112,20 +115,13 @@ impl<'a> Row<'a> {
             (_, Some(path)) => format!("{state} (VM moved to {})", escaped(listed_source(path))),
             (_, None) => format!("{state} (VM deleted)"),
         };
-        let kind = if self.full {
-            "full"
-        } else if self.differential {
-            "differential"
-        } else {
-            "incremental"
-        };
         let taken = from_unix_ms(self.time_ms).unwrap_or_default();
         [
             escaped(listed_source(self.vm)),
             escaped(&self.guest),
             escaped(self.backup),
             taken,
-            kind.to_owned(),
+            self.kind.to_owned(),
             self.files.len().to_string(),
             human(self.written_bytes),
             state,

@@ -59,6 +59,8 @@ fn inspect(selection: &Selection, depth: list::Depth) -> Result<()> {
 struct BackedUp {
     backup: String,
     full: bool,
+    #[serde(skip)]
+    kind: &'static str,
     written_bytes: u64,
     missing: Vec<String>,
     #[serde(flatten)]
@@ -67,8 +69,7 @@ struct BackedUp {
 
 impl Outcome for BackedUp {
     fn text(&self) -> String {
-        let kind = if self.full { "full" } else { "incremental" };
-        format!("{kind} backup {}, wrote {}, {} expired", self.backup, human(self.written_bytes), self.pruned.deleted.len())
+        format!("{} backup {}, wrote {}, {} expired", self.kind, self.backup, human(self.written_bytes), self.pruned.deleted.len())
     }
 
     fn missing(&self) -> &[String] {
@@ -103,6 +104,7 @@ fn back_up(args: &RunArgs) -> Result<()> {
             let manifest = finished.manifest;
             BackedUp {
                 full: manifest.is_full(),
+                kind: manifest.kind(),
                 written_bytes: manifest.added_bytes(),
                 backup: manifest.name,
                 missing: manifest.missing,
