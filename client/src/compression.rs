@@ -19,7 +19,7 @@ pub fn is_worthwhile(compressed: &[u8], data: &[u8]) -> bool {
     compressed.len() < data.len() - data.len() / 32
 }
 
-/// Gives the calling thread the lowest priority, for good. Only a worker thread should call this.
+/// Gives the calling thread the lowest priority, permanently. Only a worker thread should call this.
 pub fn yield_to_guests() {
     // On Linux, the nice value belongs to the thread. Raising it needs no privilege.
     let _ = rustix::process::setpriority_process(None, NICE);

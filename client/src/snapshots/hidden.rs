@@ -29,10 +29,15 @@ pub fn revealed(path: &Path) -> Cow<'_, Path> {
     }
 }
 
+/// Whether an error means that there is nothing at a path.
+pub(super) fn is_absence(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename)
+}
+
 /// A directory that is gone is empty.
 pub(super) fn names_in(directory: &Path) -> io::Result<Vec<OsString>> {
     match directory.read_dir() {
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename) => Ok(Vec::new()),
+        Err(error) if is_absence(&error) => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.file_name())).collect(),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::hidden;
 use std::ffi::{OsStr, OsString};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -15,10 +15,7 @@ pub fn snapshot_path(image: &Path, name: impl AsRef<OsStr>) -> PathBuf {
 
 /// The hidden snapshot that `IMAGE@NAME` stands for if there is no such file, and otherwise that path.
 pub fn locate(path: &Path) -> PathBuf {
-    let is_absent = |path: &Path| {
-        path.symlink_metadata()
-            .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename))
-    };
+    let is_absent = |path: &Path| path.symlink_metadata().is_err_and(|error| hidden::is_absence(&error));
     let hidden = image_of(path).zip(path.file_name()).map(|(image, name)| hidden::directory_of(&image).join(name));
     hidden.filter(|hidden| is_absent(path) && !is_absent(hidden)).unwrap_or_else(|| path.to_owned())
 }

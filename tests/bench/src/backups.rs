@@ -136,7 +136,9 @@ impl Case {
         let disk = self.vms.with_file_name(file["path"].as_str().unwrap_or_default());
         tool("qemu-img", &["compare", file["export"].as_str().unwrap_or_default(), &text(&disk)])?;
         let sizes = (bytes_in(&self.repository)?, bytes_in(&self.peer)?);
-        [self.vms, self.repository, self.peer].into_iter().try_for_each(fs::remove_dir_all)?;
+        for directory in [self.vms, self.repository, self.peer] {
+            fs::remove_dir_all(directory)?;
+        }
         Ok(sizes)
     }
 }
@@ -149,7 +151,8 @@ impl Site {
             repository: self.share.cluster.path(0, name),
             peer: self.volume.cluster.dir.join(name),
         };
-        [&case.vms, &case.repository].into_iter().try_for_each(fs::create_dir)?;
+        fs::create_dir(&case.vms)?;
+        fs::create_dir(&case.repository)?;
         restic(&case.peer, &["init"])?;
         Ok(case)
     }
@@ -189,7 +192,9 @@ impl Site {
         let case = self.case(&name)?;
         let disk = self.write_disk(&case.vms.join("disk.raw"))?;
         for (day, writes) in days.into_iter().enumerate() {
-            writes.into_iter().try_for_each(|blocks| rewrite(&disk, blocks, &self.content, &mut self.rng))?;
+            for blocks in writes {
+                rewrite(&disk, blocks, &self.content, &mut self.rng)?;
+            }
             disk.sync_all()?;
             case.back_up(day, &[])?;
             restic(&case.peer, &["backup", "--force", &text(&case.vms)])?;

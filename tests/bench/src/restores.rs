@@ -35,13 +35,16 @@ pub struct Plan {
 fn measure(plan: &Plan, mib: u64) -> Result<()> {
     let (volume, share) = (metered_volume()?, metered_volume()?);
     let (vm, repository) = (volume.cluster.path(0, "vm"), share.cluster.path(0, "repository"));
-    [&vm, &repository].into_iter().try_for_each(fs::create_dir)?;
+    fs::create_dir(&vm)?;
+    fs::create_dir(&repository)?;
     let (path, content) = (vm.join("disk.raw"), files_of_usr(mib * MIB)?);
     fs::write(&path, &content)?;
     let mut rng = Rng::with_seed(1);
     for _ in 0..=INCREMENTAL_BACKUPS {
         let disk = File::options().write(true).open(&path)?;
-        random_pages(mib * MIB, &mut rng).into_iter().try_for_each(|blocks| rewrite(&disk, blocks, &content, &mut rng))?;
+        for blocks in random_pages(mib * MIB, &mut rng) {
+            rewrite(&disk, blocks, &content, &mut rng)?;
+        }
         let program = text(&plan.backups_by.clone().unwrap_or_else(luna_tests::luna_bin));
         luna_tests::tool(&program, &["backup", "run", &text(&vm), "--to", &text(&repository)])?;
     }

@@ -73,7 +73,8 @@ fn fault_of(luna: &mut clap::Command, advice: &Advice) -> Option<String> {
             ErrorKind::MissingRequiredArgument | ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
         );
         let lacks_value = error.to_string().contains("a value is required");
-        if error.exit_code() == 0 || is_only_a_name && (lacks_arguments || lacks_value) {
+        let is_incomplete_name = is_only_a_name && (lacks_arguments || lacks_value);
+        if error.exit_code() == 0 || is_incomplete_name {
             return None;
         }
         fault.get_or_insert_with(|| error.to_string().lines().take(2).collect());

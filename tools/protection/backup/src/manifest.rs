@@ -114,6 +114,28 @@ impl SavedFile {
     }
 }
 
+/// Which earlier backups a backup needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupKind {
+    /// None.
+    Full,
+    /// Only a full one.
+    Differential,
+    /// The previous one.
+    Incremental,
+}
+
+impl BackupKind {
+    /// As the commands print it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Full => "full",
+            Self::Differential => "differential",
+            Self::Incremental => "incremental",
+        }
+    }
+}
+
 /// Follows the index of the file in the name of an export that clones share.
 const TEMPLATE_TAG: &str = "-template";
 
@@ -253,17 +275,19 @@ impl Manifest {
         self.files.iter().all(|file| file.chain.len() == file.base().len())
     }
 
-    /// `full`, `differential` or `incremental`.
-    pub fn kind(&self) -> &'static str {
-        match (self.is_full(), self.begins_cycle()) {
-            (true, _) => "full",
-            (false, true) => "differential",
-            (false, false) => "incremental",
+    /// What it builds on.
+    pub fn kind(&self) -> BackupKind {
+        if self.is_full() {
+            BackupKind::Full
+        } else if self.begins_cycle() {
+            BackupKind::Differential
+        } else {
+            BackupKind::Incremental
         }
     }
 
     /// Whether it needs no earlier backup but a full one. That makes it a full or a differential backup.
-    pub fn begins_cycle(&self) -> bool {
+    pub(crate) fn begins_cycle(&self) -> bool {
         self.files.iter().all(|file| file.cycle_length() == 1)
     }
 }

@@ -56,9 +56,9 @@ fn spread_damage(set: &BackupSet, damaged: &Export) {
         let Ok(other) = BackupSet::read(dir_of(&link)).map(|other| BackupSet { placement: set.placement, ..other }) else { continue };
         let mut exports = other.backups.iter().flat_map(Manifest::exports);
         let Some(export) = exports.find(|export| link.ends_with(&export.file) && !other.damaged.contains(&export.file)) else { continue };
-        let is_damaged = link.metadata().is_ok_and(|found| is_same_file(&found, &own))
-            || own.nlink() > 1 && verify_export(&other, export, &Progress::begin("verifying", export.bytes)).is_err();
-        if is_damaged {
+        let is_same = link.metadata().is_ok_and(|found| is_same_file(&found, &own));
+        let fails_too = || own.nlink() > 1 && verify_export(&other, export, &Progress::begin("verifying", export.bytes)).is_err();
+        if is_same || fails_too() {
             note_in_set(&other, export, false);
             if let Some(newest) = other.backups.last().filter(|newest| newest.exports().any(|needed| needed == export)) {
                 // If the job is running, its next check finds the mark.

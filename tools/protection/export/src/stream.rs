@@ -76,7 +76,10 @@ impl<'a> Stream<'a> {
         while self.summing.is_ok() && self.position() < range.end {
             let block = match self.next_block() {
                 Ok(block) => block,
-                Err(error) => return self.summing = Err(error),
+                Err(error) => {
+                    self.summing = Err(error);
+                    return;
+                }
             };
             self.progress.advance(block.len() as u64);
             if let Ok(summing) = &mut self.summing {

@@ -136,7 +136,8 @@ impl Group {
                 with_hidden.extend(hidden::images_in(dir)?.into_iter().filter(|image| is_gone(image)));
             }
             if is_own || *location == Location::Beside {
-                let is_of_vm = |file: &PathBuf| image_of(file).is_some_and(|image| images.contains(&image) || is_own && is_gone(&image));
+                let is_former_disk = |image: &Path| is_own && is_gone(image);
+                let is_of_vm = |file: &PathBuf| image_of(file).is_some_and(|image| images.contains(&image) || is_former_disk(&image));
                 files.extend(list(dir)?.files.into_iter().map(|entry| entry.path).filter(is_of_vm));
             }
         }

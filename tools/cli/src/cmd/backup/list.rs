@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use luna_backup::catalog::Catalog;
 use luna_backup::holds::long_term_marks;
 use luna_backup::inventory::Presence;
-use luna_backup::manifest::Manifest;
+use luna_backup::manifest::{BackupKind, Manifest};
 use luna_backup::mounted::Mounted;
 use luna_backup::set::{BackupSet, Placement};
 use luna_backup::verify::Verified;
@@ -44,7 +44,7 @@ struct Row<'a> {
     full: bool,
     differential: bool,
     #[serde(skip)]
-    kind: &'static str,
+    kind: BackupKind,
     held: bool,
     retained_as: Vec<&'static str>,
     #[serde(skip)]
@@ -89,7 +89,7 @@ impl<'a> Row<'a> {
             backup: &backup.name,
             time_ms: backup.time_ms,
             full: backup.is_full(),
-            differential: !backup.is_full() && backup.begins_cycle(),
+            differential: backup.kind() == BackupKind::Differential,
             kind: backup.kind(),
             held: luna_backup::holds::is_held(set, backup),
             retained_as: long_term_marks(set).iter().filter(|(name, _)| *name == backup.name).map(|(_, period)| period.name()).collect(),
@@ -121,7 +121,7 @@ impl<'a> Row<'a> {
             escaped(&self.guest),
             escaped(self.backup),
             taken,
-            self.kind.to_owned(),
+            self.kind.name().to_owned(),
             self.files.len().to_string(),
             human(self.written_bytes),
             state,

@@ -14,6 +14,7 @@ use luna_backup::catalog::Catalog;
 use luna_backup::chain_length::ChainLength;
 use luna_backup::holds;
 use luna_backup::long_term::Counts;
+use luna_backup::manifest::BackupKind;
 use luna_backup::prune::{PruneOptions, Pruned};
 use luna_backup::repository::Repository;
 use luna_backup::restore::choice::Choice;
@@ -60,7 +61,7 @@ struct BackedUp {
     backup: String,
     full: bool,
     #[serde(skip)]
-    kind: &'static str,
+    kind: BackupKind,
     written_bytes: u64,
     missing: Vec<String>,
     #[serde(flatten)]
@@ -69,7 +70,7 @@ struct BackedUp {
 
 impl Outcome for BackedUp {
     fn text(&self) -> String {
-        format!("{} backup {}, wrote {}, {} expired", self.kind, self.backup, human(self.written_bytes), self.pruned.deleted.len())
+        format!("{} backup {}, wrote {}, {} expired", self.kind.name(), self.backup, human(self.written_bytes), self.pruned.deleted.len())
     }
 
     fn missing(&self) -> &[String] {

@@ -49,7 +49,7 @@ impl BackupSnapshot {
     pub fn all_of(store: &JobStore, source: &Path) -> Result<Vec<Self>> {
         let Some(guest) = guest_at(store, source)? else { return Ok(Vec::new()) };
         let recorded = instants::read(&Directory::of(store, &guest))?.into_iter();
-        let complete = recorded.filter(|instant| !instant.kept_for_backup.is_empty() && instant.lost_snapshots(&store.root).is_empty());
+        let complete = recorded.filter(|instant| instant.belongs_to_backup() && instant.lost_snapshots(&store.root).is_empty());
         Ok(complete
             .map(|instant| Self { name: instant.name, time_ms: instant.time_ms, images: instant.snapshots.into_keys().collect() })
             .collect())

@@ -127,10 +127,9 @@ impl<'a> Deletion<'a> {
         let unknown = || format!("cannot tell whether an overlay builds on {}", escaped(path));
         self.dependents.require_complete_search(path, |_| false).with_context(unknown)?;
         let own = self.own_images();
-        let is_own = |file: &PathBuf| {
-            own.contains(file) || matches!(is_snapshot(file), Ok(true)) && possible_images(file).any(|image| own.contains(&image))
-        };
-        let overlay = self.dependents.referrers_of(path)?.into_iter().find(|file| !is_own(file));
+        let is_own_snapshot =
+            |file: &Path| matches!(is_snapshot(file), Ok(true)) && possible_images(file).any(|image| own.contains(&image));
+        let overlay = self.dependents.referrers_of(path)?.into_iter().find(|file| !own.contains(file) && !is_own_snapshot(file));
         Ok(overlay.map(|overlay| format!("the overlay {} builds on it", escaped(&overlay))))
     }
 

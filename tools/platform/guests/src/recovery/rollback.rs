@@ -10,6 +10,7 @@ use super::stamps::Stamps;
 use super::stored::{Content, StoredCopy, describe, present_state};
 use crate::host::{changed, replace, unix_ms};
 use crate::store::directory::Directory;
+use crate::store::instants::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::file_flags::require_unprotected;
@@ -119,7 +120,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
 fn write(root: &Path, file: &RestoredFile, of_vm: &VmSnapshot) -> Result<()> {
     let path = of_vm.file_of(root, &file.path);
     let snapshot = Source::open(&path)?;
-    if file.replaced && of_vm.belongs_to_backup() {
+    if file.replaced && of_vm.instant.as_ref().is_some_and(Instant::belongs_to_backup) {
         // That snapshot is private, whoever could read the image. As in a restore, the image keeps its rights.
         rollback::roll_back(&file.path, &path, &snapshot.token()?)?;
     } else if file.replaced {

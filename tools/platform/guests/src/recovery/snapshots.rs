@@ -24,11 +24,6 @@ pub(super) struct VmSnapshot {
 }
 
 impl VmSnapshot {
-    /// Whether a backup job keeps it, in its own directory.
-    pub(super) fn belongs_to_backup(&self) -> bool {
-        self.instant.as_ref().is_some_and(|instant| !instant.kept_for_backup.is_empty())
-    }
-
     /// The snapshot of one of its images.
     pub(super) fn file_of(&self, root: &Path, image: &Path) -> PathBuf {
         let kept = self.instant.as_ref().and_then(|instant| instant.kept_for_backup.get(image.strip_prefix(root).ok()?));
@@ -64,7 +59,7 @@ fn snapshots_of(root: &Path, recorded: Vec<Instant>, disks: &[PathBuf], required
         let images = instant.snapshots.keys().map(|image| instant.moves.locate(root, image)).collect();
         found.push(VmSnapshot {
             name: instant.name.clone(),
-            time_ms: (!instant.is_undo && instant.kept_for_backup.is_empty()).then_some(instant.time_ms),
+            time_ms: (!instant.is_undo && !instant.belongs_to_backup()).then_some(instant.time_ms),
             images,
             instant: Some(instant),
         });

@@ -113,6 +113,11 @@ impl Instant {
         self.moves = Moves(moves);
     }
 
+    /// Whether a backup job keeps its snapshots, in the job's own directory.
+    pub(crate) fn belongs_to_backup(&self) -> bool {
+        !self.kept_for_backup.is_empty()
+    }
+
     /// The absolute path of the snapshot of the image that was at `origin`.
     pub(crate) fn snapshot_of(&self, root: &Path, origin: &Path) -> PathBuf {
         self.kept_for_backup.get(origin).map_or_else(|| snapshot_path(&self.moves.locate(root, origin), &self.name), |path| root.join(path))
